@@ -32,7 +32,7 @@ use crate::checkers::{MapChecker, Verdict};
 use crate::faults::Schedule;
 use crate::profile::{CLIENTS_FROM, PORT, Profile};
 use client::{Client, Load, Program};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -41,10 +41,10 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_metadata::PartitionMap;
 use tidelog_net::client::wire::{AdminReply, Reply};
-use tidelog_net::client::{NodeStatus, Offset, RequestError, TransferReason};
+use tidelog_net::client::{Appended, NodeStatus, Offset, RequestError, TransferReason};
 use tidelog_net::{ClientOptions, ClientRequest, Error};
 use tidelog_sim::{Random, SimEvent, World};
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::{Index, NodeId, PartitionId};
 
 /// The first partition.
 const P0: PartitionId = PartitionId(0);
@@ -76,6 +76,22 @@ fn scenario_with(shape: impl Fn(&mut Profile), story: impl Fn(&Scenario)) {
         story(&scenario);
         scenario.end();
     }
+}
+
+fn single_node(profile: &mut Profile) {
+    (profile.nodes, profile.replication) = (vec![1], 1);
+}
+
+fn two_shards(profile: &mut Profile) {
+    profile.use_shards(2);
+}
+
+fn of_nodes(count: u64) -> impl Fn(&mut Profile) {
+    move |profile| profile.nodes = (1..=count).collect()
+}
+
+fn of_partitions(count: u64) -> impl Fn(&mut Profile) {
+    move |profile| profile.partitions = count
 }
 
 /// A cluster and its clients. Both are named by their ids in the world: nodes from 1 on, clients by [`Client::id`].
@@ -204,7 +220,12 @@ impl Scenario {
 
     /// Starts a client that knows the addresses of all nodes.
     fn client(&self) -> Client {
-        self.client_with(self.options(&self.nodes()))
+        self.client_of(&self.nodes())
+    }
+
+    /// Starts a client that knows these nodes, in this order.
+    fn client_of(&self, nodes: &[u64]) -> Client {
+        self.client_with(self.options(nodes))
     }
 
     /// Starts a client with these options.
@@ -219,6 +240,13 @@ impl Scenario {
     /// The default options of a client that knows these nodes, in this order.
     fn options(&self, nodes: &[u64]) -> ClientOptions {
         ClientOptions::new(nodes.iter().map(|node| self.address(*node)).collect())
+    }
+
+    /// Starts a client that appends one record after the other, and waits for the first of them.
+    fn appending(&self, pause: Duration) -> Load<Result<Appended, Error>> {
+        let load = self.client().repeat(pause, async |client| client.append(P0).await);
+        self.progress(&load, 20);
+        load
     }
 
     // Faults and operations.
@@ -460,8 +488,27 @@ impl Scenario {
     /// Waits until a partition has a leader, and returns its generation.
     #[track_caller]
     fn generation(&self, partition: PartitionId) -> u64 {
+        self.replica(self.leader(partition), partition).expect("it leads").generation().0
+    }
+
+    /// The voters of a partition, once it has a leader.
+    fn voters(&self, partition: PartitionId) -> Vec<u64> {
         let leader = self.leader(partition);
-        self.run.borrow().cluster.replica(leader, partition).expect("it leads").generation().0
+        self.run.borrow().cluster.voters(leader, partition.0)
+    }
+
+    /// The id of a partition's configuration, once it has a leader.
+    fn configuration(&self, partition: PartitionId) -> Index {
+        self.replica(self.leader(partition), partition).expect("it leads").log().configured_at().index
+    }
+
+    /// The replica of a node that runs. Drop it before time passes.
+    fn replica(&self, node: u64, partition: PartitionId) -> Option<Ref<'_, tidelog_consensus::Replica>> {
+        Ref::filter_map(self.run.borrow(), |run| run.cluster.replica(node, partition)).ok()
+    }
+
+    fn has_replica(&self, node: u64, partition: PartitionId) -> bool {
+        self.replica(node, partition).is_some()
     }
 }
 

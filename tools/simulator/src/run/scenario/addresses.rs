@@ -7,6 +7,13 @@ fn named(profile: &mut Profile) {
     (profile.host_names, profile.later_nodes) = (true, vec![4]);
 }
 
+fn named_and(shape: impl Fn(&mut Profile)) -> impl Fn(&mut Profile) {
+    move |profile| {
+        named(profile);
+        shape(profile);
+    }
+}
+
 fn statements<T>(s: &Scenario, change: impl FnOnce(&mut Statements) -> T) -> T {
     change(&mut s.run.borrow_mut().cluster.statements)
 }
@@ -45,27 +52,21 @@ fn votes(s: &Scenario, node: u64) -> usize {
 /// Regression: the nodes kept the address that sorted higher, and sent clients there.
 #[test]
 fn clients_follow_a_node_to_an_address_that_sorts_lower() {
-    scenario_with(
-        |profile| {
-            named(profile);
-            profile.use_shards(2);
-        },
-        |s| {
-            // The names are node4-9 and then node4-10.
-            (0..9).for_each(|_| rename(s, 4));
-            join(s, 4);
-            s.until(PATIENCE, "the new node votes", || votes(s, 4) > 0);
-            s.stop(4);
-            rename(s, 4);
-            s.start(4);
-            settle(s);
-            let votes_in = |p: &PartitionId| s.run.borrow().cluster.voters(4, p.0).contains(&4);
-            let has = |p: &PartitionId| s.run.borrow().cluster.replica(4, *p).is_some();
-            let partition = [P0, PartitionId(1)].into_iter().filter(has).find(votes_in).unwrap();
-            s.make_leader(4, partition);
-            s.wait_within(secs(1), s.client_with(s.options(&[1])).append(partition)).unwrap();
-        },
-    );
+    scenario_with(named_and(two_shards), |s| {
+        // The names are node4-9 and then node4-10.
+        (0..9).for_each(|_| rename(s, 4));
+        join(s, 4);
+        s.until(PATIENCE, "the new node votes", || votes(s, 4) > 0);
+        s.stop(4);
+        rename(s, 4);
+        s.start(4);
+        settle(s);
+        let votes_in = |p: &PartitionId| s.run.borrow().cluster.voters(4, p.0).contains(&4);
+        let has = |p: &PartitionId| s.replica(4, *p).is_some();
+        let partition = [P0, PartitionId(1)].into_iter().filter(has).find(votes_in).unwrap();
+        s.make_leader(4, partition);
+        s.wait_within(secs(1), s.client_of(&[1]).append(partition)).unwrap();
+    });
 }
 
 /// Regression: recording the new addresses needed a leader, and electing a leader needed the new addresses.
@@ -129,74 +130,56 @@ fn an_initial_member_takes_a_seed_from_join() {
 /// The cluster kept the directory with the larger number.
 #[test]
 fn a_node_id_that_joins_again_and_again_gets_replicas() {
-    scenario_with(
-        |profile| {
-            named(profile);
-            profile.partitions = 4;
-        },
-        |s| {
-            join(s, 4);
-            let directory = || super::super::identity::identity(&s.run.borrow(), 4).unwrap().incarnation;
-            let (mut rose, mut fell) = (false, false);
-            while !(rose && fell) {
-                s.until(PATIENCE, "the node has its share", || votes(s, 4) == 3);
-                let before = directory();
-                s.remove(4);
-                s.wipe(4);
-                s.start(4);
-                s.admit(4, false).unwrap();
-                (rose, fell) = (rose || directory() > before, fell || directory() < before);
-            }
+    scenario_with(named_and(of_partitions(4)), |s| {
+        join(s, 4);
+        let directory = || super::super::identity::identity(&s.run.borrow(), 4).unwrap().incarnation;
+        let (mut rose, mut fell) = (false, false);
+        while !(rose && fell) {
             s.until(PATIENCE, "the node has its share", || votes(s, 4) == 3);
-        },
-    );
+            let before = directory();
+            s.remove(4);
+            s.wipe(4);
+            s.start(4);
+            s.admit(4, false).unwrap();
+            (rose, fell) = (rose || directory() > before, fell || directory() < before);
+        }
+        s.until(PATIENCE, "the node has its share", || votes(s, 4) == 3);
+    });
 }
 
 /// Regression: a zone could be named only after the node had begun to get replicas.
 #[test]
 fn a_new_node_gets_replicas_only_from_its_own_zone() {
-    scenario_with(
-        |profile| {
-            named(profile);
-            profile.partitions = 6;
-        },
-        |s| {
-            statements(s, |it| {
-                it.zones = [(1, "a"), (2, "b"), (3, "c"), (4, "a")].map(|(n, z)| (n, z.into())).into()
-            });
-            s.nodes().into_iter().for_each(|node| s.stop(node));
-            s.start_all();
-            settle(s);
-            s.start_joining(4);
-            let request = ClientRequest::admit(NodeId(4), s.address(4), false);
-            let operator = s.client();
-            drop(operator.repeat(ms(100), async move |operator| operator.request(request.clone()).await));
-            s.until(PATIENCE, "the node has half of its zone's replicas", || {
-                let both = |voters: &[NodeId]| voters.contains(&NodeId(1)) && voters.contains(&NodeId(4));
-                assert!(!s.map(|map| map.all().any(|(_, held)| both(&held.members.voters))));
-                votes(s, 4) == 3
-            });
-        },
-    );
+    scenario_with(named_and(of_partitions(6)), |s| {
+        statements(s, |it| {
+            it.zones = [(1, "a"), (2, "b"), (3, "c"), (4, "a")].map(|(n, z)| (n, z.into())).into()
+        });
+        s.nodes().into_iter().for_each(|node| s.stop(node));
+        s.start_all();
+        settle(s);
+        s.start_joining(4);
+        let request = ClientRequest::admit(NodeId(4), s.address(4), false);
+        let operator = s.client();
+        drop(operator.repeat(ms(100), async move |operator| operator.request(request.clone()).await));
+        s.until(PATIENCE, "the node has half of its zone's replicas", || {
+            let both = |voters: &[NodeId]| voters.contains(&NodeId(1)) && voters.contains(&NodeId(4));
+            assert!(!s.map(|map| map.all().any(|(_, held)| both(&held.members.voters))));
+            votes(s, 4) == 3
+        });
+    });
 }
 
 /// Regression: `member replace` recorded the port of shard 1 as the address of a node.
 #[test]
 fn a_node_is_admitted_with_the_address_that_it_states() {
-    scenario_with(
-        |profile| {
-            named(profile);
-            profile.use_shards(2);
-        },
-        |s| {
-            s.wipe(3);
-            s.start(3);
-            s.insist(ClientRequest::admit(NodeId(3), s.world.address(3, PORT + 1), true)).unwrap();
-            let stated = statements(s, |it| it.address(&s.world, 3));
-            assert!(s.map(|map| map.statement(NodeId(3)).is_some_and(|it| it.address == stated)));
-            s.until(PATIENCE, "the node has its replicas again", || votes(s, 3) == 2);
-        },
-    );
+    scenario_with(named_and(two_shards), |s| {
+        s.wipe(3);
+        s.start(3);
+        s.insist(ClientRequest::admit(NodeId(3), s.world.address(3, PORT + 1), true)).unwrap();
+        let stated = statements(s, |it| it.address(&s.world, 3));
+        assert!(s.map(|map| map.statement(NodeId(3)).is_some_and(|it| it.address == stated)));
+        s.until(PATIENCE, "the node has its replicas again", || votes(s, 3) == 2);
+    });
 }
 
 /// A node keeps the number of its address statement in a file that it may lose.

@@ -3,7 +3,13 @@
 use super::*;
 use crate::platter::{self, Item, kind};
 use tidelog::internal::request::{Read, Request, Until, WaitPolicy};
-use tidelog_net::client::{AppendOptions, Index, Level, Start};
+use tidelog_net::client::{AppendOptions, Level, Start};
+
+/// A read of one byte from a certain node.
+fn probe(node: u64, from: Start, level: Level, wait_policy: WaitPolicy) -> ClientRequest {
+    let read = Read::Records { partition: P0, from, to: None, bytes_max: 1, level, wait_policy };
+    ClientRequest::new(Request::Read(read)).at(tidelog_net::Target::Node(NodeId(node)))
+}
 
 /// The marks are those of the old log until the base is durable. The checker looked for their entries in the new one.
 #[test]
@@ -16,8 +22,8 @@ fn a_follower_learns_of_commits_and_of_a_base_in_one_turn() {
     };
     scenario_with(shape, |s| {
         let leader = s.leader(P0);
-        let (client, follower) = (s.client_with(s.options(&[leader])), s.others(leader)[0]);
-        let marks = |node| s.run.borrow().cluster.replica(node, P0).expect("it runs").marks();
+        let (client, follower) = (s.client_of(&[leader]), s.others(leader)[0]);
+        let marks = |node| s.replica(node, P0).expect("it runs").marks();
         let in_one_turn = |_| {
             s.converge();
             let before = marks(follower).high_water;
@@ -41,7 +47,7 @@ fn a_follower_learns_of_commits_and_of_a_base_in_one_turn() {
 
             s.until(secs(1), "the follower's mark rises", || marks(follower).high_water > before);
             let mark = marks(follower).high_water;
-            s.run.borrow().cluster.replica(follower, P0).expect("it runs").log().generation_at(mark).is_none()
+            s.replica(follower, P0).expect("it runs").log().generation_at(mark).is_none()
         };
         // The world may divide the waiting bytes among several receives.
         assert!((0..10).any(in_one_turn), "the base always came in a later turn");
@@ -53,36 +59,30 @@ fn a_follower_learns_of_commits_and_of_a_base_in_one_turn() {
 /// while it fetched a snapshot, so it needed the next one, without end.
 #[test]
 fn a_follower_comes_back_although_its_snapshot_takes_longer_than_retention() {
-    scenario_with(
-        |profile| {
-            profile.machines = true;
-            profile.leave_behind();
-        },
-        |s| {
-            let leader = s.leader(P0);
-            let behind = s.others(leader)[0];
-            let marks = |node| s.run.borrow().cluster.replica(node, P0).map(|replica| replica.marks());
-            let last = marks(behind).expect("it runs").last;
-            s.kill(behind);
-            let text = "x".repeat(4 << 10);
-            let append =
-                async move |client: &Client| client.append_with(P0, AppendOptions::new(), &text).await;
-            let _load = s.client().repeat(ms(10), append);
-            let removed = |node| marks(node).is_some_and(|marks| marks.low_water > last.next());
-            s.until(PATIENCE, "the others remove what it lacks", || {
-                s.others(behind).into_iter().all(removed)
-            });
+    let shape = |profile: &mut Profile| {
+        profile.machines = true;
+        profile.leave_behind();
+    };
+    scenario_with(shape, |s| {
+        let leader = s.leader(P0);
+        let behind = s.others(leader)[0];
+        let marks = |node| s.replica(node, P0).map(|replica| replica.marks());
+        let last = marks(behind).expect("it runs").last;
+        s.kill(behind);
+        let text = "x".repeat(4 << 10);
+        let append = async move |client: &Client| client.append_with(P0, AppendOptions::new(), &text).await;
+        let _load = s.client().repeat(ms(10), append);
+        let removed = |node| marks(node).is_some_and(|marks| marks.low_water > last.next());
+        s.until(PATIENCE, "the others remove what it lacks", || s.others(behind).into_iter().all(removed));
 
-            s.start(behind);
-            s.world.slow_disk(behind, 300);
-            s.until(secs(20), "the follower catches up", || {
-                let run = s.run.borrow();
-                let leader = run.cluster.replica(leader, P0).expect("it runs");
-                let close = Index(leader.marks().last.0.saturating_sub(30)).max(last.next());
-                leader.followers().any(|peer| peer.node.0 == behind && peer.matched >= close)
-            });
-        },
-    );
+        s.start(behind);
+        s.world.slow_disk(behind, 300);
+        s.until(secs(20), "the follower catches up", || {
+            let leader = s.replica(leader, P0).expect("it runs");
+            let close = Index(leader.marks().last.0.saturating_sub(30)).max(last.next());
+            leader.followers().any(|peer| peer.node.0 == behind && peer.matched >= close)
+        });
+    });
 }
 
 /// Seed 773079969: a base has no offset, so the barrier named one from the log before it.
@@ -93,21 +93,13 @@ fn a_read_barrier_that_a_base_satisfies_names_an_offset_behind_its_record() {
         let (client, behind) = (s.client(), s.others(leader)[0]);
         s.isolate(behind);
         let done = s.wait(client.append(P0)).unwrap();
-        let low_water = || s.run.borrow().cluster.replica(leader, P0).expect("it runs").marks().low_water;
+        let low_water = || s.replica(leader, P0).expect("it runs").marks().low_water;
         while low_water() <= done.position.index.next() {
             s.wait(client.append_with(P0, AppendOptions::new(), &"x".repeat(2000))).unwrap();
         }
         let level = Level::Session(client.partition(P0).token(done.position).unwrap());
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
-        let read = Request::Read(Read::Records {
-            partition: P0,
-            from: Start::First,
-            to: None,
-            bytes_max: 1,
-            level,
-            wait_policy,
-        });
-        let barrier = client.request(ClientRequest::new(read).at(tidelog_net::Target::Node(NodeId(behind))));
+        let barrier = client.request(probe(behind, Start::First, level, wait_policy));
         s.pass(ms(100));
         s.heal();
         let Reply::Records(answer) = s.wait(barrier).unwrap() else { panic!("a read gets records") };
@@ -120,8 +112,8 @@ fn a_read_barrier_that_a_base_satisfies_names_an_offset_behind_its_record() {
 fn a_replica_that_lost_the_content_of_its_base_does_not_tell_an_old_end() {
     scenario_with(Profile::leave_behind, |s| {
         let leader = s.leader(P0);
-        let (client, behind) = (s.client_with(s.options(&[leader])), s.others(leader)[0]);
-        let marks = |node| s.run.borrow().cluster.replica(node, P0).map(|replica| replica.marks());
+        let (client, behind) = (s.client_of(&[leader]), s.others(leader)[0]);
+        let marks = |node| s.replica(node, P0).map(|replica| replica.marks());
         s.isolate(behind);
         let first = s.wait(client.append(P0)).unwrap().position.index;
         while marks(leader).expect("it runs").low_water <= first.next() {
@@ -130,7 +122,7 @@ fn a_replica_that_lost_the_content_of_its_base_does_not_tell_an_old_end() {
         // The connection may still hold all the entries that the leader has removed.
         s.world.break_connections(leader, behind);
         s.heal();
-        let is_marking = || s.run.borrow().cluster.replica(behind, P0).expect("it runs").status().marking;
+        let is_marking = || s.replica(behind, P0).expect("it runs").status().marking;
         s.until(PATIENCE, "the follower gets a base", is_marking);
         s.isolate(behind);
         s.pass(secs(1));
@@ -151,18 +143,7 @@ fn a_replica_that_lost_the_content_of_its_base_does_not_tell_an_old_end() {
         s.until(PATIENCE, "the follower opens its WAL", || marks(behind).is_some());
         assert!(marks(behind).expect("it runs").high_water > first);
 
-        let end = || {
-            let (level, wait_policy) = (Level::Local, WaitPolicy::default());
-            let read = Request::Read(Read::Records {
-                partition: P0,
-                from: Start::End,
-                to: None,
-                bytes_max: 1,
-                level,
-                wait_policy,
-            });
-            s.wait(client.request(ClientRequest::new(read).at(tidelog_net::Target::Node(NodeId(behind)))))
-        };
+        let end = || s.wait(client.request(probe(behind, Start::End, Level::Local, WaitPolicy::default())));
         let refusal = end().unwrap_err().to_string();
         assert!(refusal.contains("is damaged on this node"), "{refusal}");
         s.heal();

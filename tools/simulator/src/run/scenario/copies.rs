@@ -1,6 +1,6 @@
 //! The last copies of a state, beside nodes that run no state machine (invariant 48).
 
-use super::members::{configuration, voters, wait_of};
+use super::members::wait_of;
 use super::*;
 use tidelog_net::Target;
 use tidelog_net::client::{LogChange, LogOptions, PartitionStatus};
@@ -51,7 +51,7 @@ fn status(s: &Scenario, node: u64, id: PartitionId) -> PartitionStatus {
 
 fn until_trimmed(s: &Scenario, node: u64, id: PartitionId) {
     s.until(PATIENCE, "the trimmed entries are removed", || {
-        s.run.borrow().cluster.replica(node, id).is_some_and(|it| it.marks().low_water.0 > 5)
+        s.replica(node, id).is_some_and(|it| it.marks().low_water.0 > 5)
     });
 }
 
@@ -107,7 +107,7 @@ fn a_move_waits_for_a_state_machine_that_cannot_open() {
         s.wait(core.move_replica(id, NodeId(from), NodeId(to))).unwrap();
         let waits_for = wait_of(s, "move").waits_for;
         assert!(waits_for.contains(&format!("the state machine on node {to} has stopped")), "{waits_for}");
-        assert_eq!(voters(s, id), [from]);
+        assert_eq!(s.voters(id), [from]);
         set_stops(false);
         restart_as(s, to, 4);
         has_state(s, to, id);
@@ -121,7 +121,7 @@ fn no_force_takes_the_last_copy_of_a_state() {
         has_state(s, 1, id);
         let without_it = || {
             let request =
-                ClientRequest::change_members(id, configuration(s, id), vec![NodeId(2), NodeId(3)], vec![]);
+                ClientRequest::change_members(id, s.configuration(id), vec![NodeId(2), NodeId(3)], vec![]);
             s.insist(request.forced())
         };
         assert!(without_it().unwrap_err().to_string().contains("runs no state machine"));
@@ -162,9 +162,7 @@ fn the_base_of_a_plain_replica_leaves_out_no_entry_that_it_keeps() {
         [2, 3].into_iter().for_each(|node| until_trimmed(s, node, id));
         s.kill(1);
         append_and_trim(s, id);
-        let leader = s.leader(id);
-        let run = s.run.borrow();
-        let leader = run.cluster.replica(leader, id).unwrap();
+        let leader = s.replica(s.leader(id), id).unwrap();
         let base = leader.base(Default::default()).unwrap().start().index;
         assert!(base < leader.marks().low_water && base.next() < leader.status().log_start);
     });

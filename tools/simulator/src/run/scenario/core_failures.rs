@@ -4,7 +4,11 @@ use super::*;
 use tidelog_metadata::{Command, Query};
 use tidelog_net::Target;
 use tidelog_net::client::Level;
-use tidelog_types::Index;
+
+/// The state machines of these nodes fail at a poisoned command.
+fn failing_on(nodes: &[u64]) -> impl Fn(&mut Profile) {
+    move |profile| profile.failing_cores = nodes.to_vec()
+}
 
 /// The entry that the status of a node says to skip.
 fn stalled_at(s: &Scenario, node: u64) -> Option<Index> {
@@ -33,103 +37,94 @@ fn answer_of(s: &Scenario, client: &Client, node: u64, query: &Query) -> tidelog
 
 #[test]
 fn an_operator_skips_an_entry_that_no_node_can_apply() {
-    scenario_with(
-        |profile| profile.failing_cores = vec![1, 2, 3],
-        |s| {
-            let client = s.client();
-            let core = client.core();
-            s.wait(core.put("before", "1")).unwrap();
-            let refused = s.wait(core.skip_entry(Index(1))).unwrap_err();
-            assert!(refused.to_string().contains("has not failed at entry 1"), "{refused}");
-            let put = |key: &str| client.spawn(core.put(key, "1"));
-            for failed in [put("poison"), put("poison too"), put("lost")] {
-                assert!(s.wait(failed).is_err());
-            }
-            s.until(PATIENCE, "the node stalls", || stalled_at(s, 1).is_some());
-            let entry = stalled_at(s, 1).unwrap();
+    scenario_with(failing_on(&[1, 2, 3]), |s| {
+        let client = s.client();
+        let core = client.core();
+        s.wait(core.put("before", "1")).unwrap();
+        let refused = s.wait(core.skip_entry(Index(1))).unwrap_err();
+        assert!(refused.to_string().contains("has not failed at entry 1"), "{refused}");
+        let put = |key: &str| client.spawn(core.put(key, "1"));
+        for failed in [put("poison"), put("poison too"), put("lost")] {
+            assert!(s.wait(failed).is_err());
+        }
+        s.until(PATIENCE, "the node stalls", || stalled_at(s, 1).is_some());
+        let entry = stalled_at(s, 1).unwrap();
 
-            // The partitions go on, also after a start of all nodes.
-            s.wait(client.partition(P0).append("a")).unwrap();
-            s.kill_all();
-            s.start_all();
-            s.until(PATIENCE, "all nodes stall", || (1..=3).all(|node| stalled_at(s, node) == Some(entry)));
-            s.leader(P0);
-            s.wait(s.client().partition(P0).append("b")).unwrap();
-            let refused = s.wait(core.get("before")).unwrap_err();
-            assert!(refused.to_string().contains("recover skip-entry"), "{refused}");
+        // The partitions go on, also after a start of all nodes.
+        s.wait(client.partition(P0).append("a")).unwrap();
+        s.kill_all();
+        s.start_all();
+        s.until(PATIENCE, "all nodes stall", || (1..=3).all(|node| stalled_at(s, node) == Some(entry)));
+        s.leader(P0);
+        s.wait(s.client().partition(P0).append("b")).unwrap();
+        let refused = s.wait(core.get("before")).unwrap_err();
+        assert!(refused.to_string().contains("recover skip-entry"), "{refused}");
 
-            // One node misses the command.
-            s.stop(3);
-            s.leader(CORE);
-            assert!(s.wait(core.skip_entry(entry.next())).is_err(), "it is another entry");
-            s.wait(core.skip_entry(entry)).unwrap();
-            s.wait(core.put("later", "1")).unwrap();
-            s.start(3);
-            all_have(s, &client, &["before", "later"]);
-            s.kill_all();
-            s.start_all();
-            all_have(s, &client, &["before", "later"]);
-        },
-    );
+        // One node misses the command.
+        s.stop(3);
+        s.leader(CORE);
+        assert!(s.wait(core.skip_entry(entry.next())).is_err(), "it is another entry");
+        s.wait(core.skip_entry(entry)).unwrap();
+        s.wait(core.put("later", "1")).unwrap();
+        s.start(3);
+        all_have(s, &client, &["before", "later"]);
+        s.kill_all();
+        s.start_all();
+        all_have(s, &client, &["before", "later"]);
+    });
 }
 
 #[test]
 fn a_single_node_skips_an_entry() {
-    scenario_with(
-        |profile| (profile.nodes, profile.replication, profile.failing_cores) = (vec![1], 1, vec![1]),
-        |s| {
-            let client = s.client();
-            assert!(s.wait(client.core().put("poison", "1")).is_err());
-            s.wait(client.core().skip_entry(stalled_at(s, 1).unwrap())).unwrap();
-            s.wait(client.core().put("later", "1")).unwrap();
-            all_have(s, &client, &["later"]);
-        },
-    );
+    let shape = |profile: &mut Profile| {
+        (profile.nodes, profile.replication, profile.failing_cores) = (vec![1], 1, vec![1])
+    };
+    scenario_with(shape, |s| {
+        let client = s.client();
+        assert!(s.wait(client.core().put("poison", "1")).is_err());
+        s.wait(client.core().skip_entry(stalled_at(s, 1).unwrap())).unwrap();
+        s.wait(client.core().put("later", "1")).unwrap();
+        all_have(s, &client, &["later"]);
+    });
 }
 
 #[test]
 fn a_node_that_fails_alone_gets_the_state_of_a_peer() {
     for leader in [1, 2] {
-        scenario_with(
-            |profile| profile.failing_cores = vec![1],
-            |s| {
-                let client = s.client();
-                s.make_leader(leader, CORE);
-                let put = client.spawn(client.core().put("poison", "1"));
-                s.until(secs(1), "the node stalls", || stalled_at(s, 1).is_some());
-                // A leader that stalls cannot tell the outcome.
-                assert_eq!(
-                    s.wait(put).err().map(|error| error.outcome()),
-                    (leader == 1).then_some(tidelog::Outcome::Unknown)
-                );
-                s.until(secs(5), "the node goes on", || stalled_at(s, 1).is_none());
-                s.wait(client.core().put("later", "1")).unwrap();
-                all_have(s, &client, &["later", "poison"]);
-            },
-        );
+        scenario_with(failing_on(&[1]), |s| {
+            let client = s.client();
+            s.make_leader(leader, CORE);
+            let put = client.spawn(client.core().put("poison", "1"));
+            s.until(secs(1), "the node stalls", || stalled_at(s, 1).is_some());
+            // A leader that stalls cannot tell the outcome.
+            assert_eq!(
+                s.wait(put).err().map(|error| error.outcome()),
+                (leader == 1).then_some(tidelog::Outcome::Unknown)
+            );
+            s.until(secs(5), "the node goes on", || stalled_at(s, 1).is_none());
+            s.wait(client.core().put("later", "1")).unwrap();
+            all_have(s, &client, &["later", "poison"]);
+        });
     }
 }
 
 /// The only node that can apply the entry is away while the others skip it.
 #[test]
 fn a_node_that_has_applied_a_skipped_entry_takes_the_state_of_the_others() {
-    scenario_with(
-        |profile| profile.failing_cores = vec![1, 2],
-        |s| {
-            let client = s.client();
-            s.make_leader(3, CORE);
-            s.wait(client.core().put("poison", "1")).unwrap();
-            s.pause(3);
-            s.until(PATIENCE, "the others stall", || stalled_at(s, 1).and(stalled_at(s, 2)).is_some());
-            s.leader(CORE);
-            let operator = s.client_with(s.options(&[1, 2])).core();
-            s.wait(operator.skip_entry(stalled_at(s, 1).unwrap())).unwrap();
-            s.wait(operator.put("later", "1")).unwrap();
-            s.resume(3);
-            s.until(PATIENCE, "the node finds the skip", || stalled_at(s, 3).is_some());
-            all_have(s, &client, &["later"]);
-        },
-    );
+    scenario_with(failing_on(&[1, 2]), |s| {
+        let client = s.client();
+        s.make_leader(3, CORE);
+        s.wait(client.core().put("poison", "1")).unwrap();
+        s.pause(3);
+        s.until(PATIENCE, "the others stall", || stalled_at(s, 1).and(stalled_at(s, 2)).is_some());
+        s.leader(CORE);
+        let operator = s.client_of(&[1, 2]).core();
+        s.wait(operator.skip_entry(stalled_at(s, 1).unwrap())).unwrap();
+        s.wait(operator.put("later", "1")).unwrap();
+        s.resume(3);
+        s.until(PATIENCE, "the node finds the skip", || stalled_at(s, 3).is_some());
+        all_have(s, &client, &["later"]);
+    });
 }
 
 /// A command of a client, with names and numbers that are right, or at and beyond their limits.

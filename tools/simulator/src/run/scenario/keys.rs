@@ -12,70 +12,65 @@ use tidelog_types::{AppendOptions, SessionKey};
 /// command.
 #[test]
 fn clients_write_to_the_core_by_its_commands_only() {
-    scenario_with(
-        |profile| profile.use_shards(2),
-        |s| {
-            let client = s.client();
-            let refusal = |request| match s.wait(client.request(request)) {
-                Err(Error::Refused(error)) => error,
-                other => panic!("{other:?}"),
-            };
-            let drain = Command::Drain { node: NodeId(1), drained: true }.encode();
-            let behind = PartitionId(2);
-            let refused = refusal(ClientRequest::append(behind, drain.clone()));
-            assert_eq!(refused, RequestError::NoSuchPartition(behind));
-            let conditional = AppendOptions::new().expect(Offset(1));
-            for request in [
-                ClientRequest::append(CORE, drain.clone()),
-                ClientRequest::append_with(CORE, conditional, drain),
-                ClientRequest::open_session(CORE, SessionKey(7)),
-                ClientRequest::command(&Command::Left(NodeId(1))),
-                ClientRequest::new(Request::Write(Write::Command { command: "garbage".into() })),
-            ] {
-                // Shard 1 forwards requests for the core to shard 0.
-                for port in [PORT, PORT + 1] {
-                    let at = Target::Address(s.world.address(s.leader(CORE), port).into());
-                    let refused = refusal(request.clone().at(at));
-                    let is_invalid =
-                        matches!(refused, RequestError::Invalid { reason: InvalidReason::NotPermitted, .. });
-                    assert!(is_invalid, "{request:?}: {refused:?}");
-                }
+    scenario_with(two_shards, |s| {
+        let client = s.client();
+        let refusal = |request| match s.wait(client.request(request)) {
+            Err(Error::Refused(error)) => error,
+            other => panic!("{other:?}"),
+        };
+        let drain = Command::Drain { node: NodeId(1), drained: true }.encode();
+        let behind = PartitionId(2);
+        let refused = refusal(ClientRequest::append(behind, drain.clone()));
+        assert_eq!(refused, RequestError::NoSuchPartition(behind));
+        let conditional = AppendOptions::new().expect(Offset(1));
+        for request in [
+            ClientRequest::append(CORE, drain.clone()),
+            ClientRequest::append_with(CORE, conditional, drain),
+            ClientRequest::open_session(CORE, SessionKey(7)),
+            ClientRequest::command(&Command::Left(NodeId(1))),
+            ClientRequest::new(Request::Write(Write::Command { command: "garbage".into() })),
+        ] {
+            // Shard 1 forwards requests for the core to shard 0.
+            for port in [PORT, PORT + 1] {
+                let at = Target::Address(s.world.address(s.leader(CORE), port).into());
+                let refused = refusal(request.clone().at(at));
+                let is_invalid =
+                    matches!(refused, RequestError::Invalid { reason: InvalidReason::NotPermitted, .. });
+                assert!(is_invalid, "{request:?}: {refused:?}");
             }
-            assert_eq!(s.wait(client.core().nodes()), Ok(Vec::new()), "no node has a mark");
-        },
-    );
+        }
+        assert_eq!(s.wait(client.core().nodes()), Ok(Vec::new()), "no node has a mark");
+    });
 }
 
 #[test]
 fn a_cluster_without_replication_has_a_core() {
     for nodes in [vec![1], vec![1, 2, 3]] {
-        scenario_with(
-            |profile| (profile.nodes, profile.replication) = (nodes.clone(), 1),
-            |s| {
-                let core = s.client().core();
-                assert_eq!(s.wait(core.put("a", "1")), Ok(1));
-                s.nodes().into_iter().for_each(|node| s.crash(node));
-                s.start_all();
-                // A put on a connection from before the crash would be unknown.
-                let core = s.client().core();
-                assert_eq!(s.wait(core.put("b", "2")), Ok(2));
-                // Every node learns the core's log, so that it knows which tokens were granted.
-                let has_map = |node| s.status(node).map_version.is_some();
-                s.until(PATIENCE, "every node to have the map", || s.nodes().into_iter().all(has_map));
-                if let Some(&to) = s.others(s.leader(P0)).first() {
-                    s.until(PATIENCE, "the leader reports", || {
-                        s.map(|map| map.all().all(|(_, held)| held.reported))
-                    });
-                    // A move to a node whose zone is not recorded yet is cancelled.
-                    s.until(PATIENCE, "the node is recorded", || {
-                        s.map(|map| map.register().get(NodeId(to)).is_some())
-                    });
-                    s.wait(core.move_replica(P0, NodeId(s.leader(P0)), NodeId(to))).unwrap();
-                    s.rest();
-                    assert_eq!(s.leader(P0), to, "an only replica can move");
-                }
-            },
-        );
+        let shape = |profile: &mut Profile| (profile.nodes, profile.replication) = (nodes.clone(), 1);
+        scenario_with(shape, |s| {
+            let core = s.client().core();
+            assert_eq!(s.wait(core.put("a", "1")), Ok(1));
+            s.nodes().into_iter().for_each(|node| s.crash(node));
+            s.start_all();
+            // A put on a connection from before the crash would be unknown.
+            let core = s.client().core();
+            assert_eq!(s.wait(core.put("b", "2")), Ok(2));
+            // Every node learns the core's log, so that it knows which tokens were granted.
+            let has_map = |node| s.status(node).map_version.is_some();
+            s.until(PATIENCE, "every node to have the map", || s.nodes().into_iter().all(has_map));
+            if let Some(&to) = s.others(s.leader(P0)).first() {
+                s.until(PATIENCE, "the leader reports", || {
+                    s.map(|map| map.all().all(|(_, held)| held.reported))
+                });
+                // A move to a node whose zone is not recorded yet is cancelled.
+                s.until(PATIENCE, "the node is recorded", || {
+                    s.map(|map| map.register().get(NodeId(to)).is_some())
+                });
+                s.wait(core.move_replica(P0, NodeId(s.leader(P0)), NodeId(to))).unwrap();
+                s.rest();
+                assert_eq!(s.leader(P0), to, "an only replica can move");
+            }
+        });
     }
 }
 
@@ -140,7 +135,7 @@ fn no_change_of_a_key_is_lost_when_the_leader_of_the_core_dies() {
 fn a_change_that_may_have_been_made_is_not_called_refused() {
     scenario(|s| {
         let leader = s.leader(CORE);
-        let core = s.client_with(s.options(&[leader])).core();
+        let core = s.client_of(&[leader]).core();
         s.wait(core.put("a", "1")).unwrap();
         s.others(leader).into_iter().for_each(|node| s.pause(node));
         let error = s.wait(core.put("a", "2")).unwrap_err();
@@ -211,7 +206,7 @@ fn unanswered<T: 'static>(
 ) -> T {
     s.rest();
     let leader = s.leader(CORE);
-    let last = |node| s.run.borrow().cluster.replica(node, CORE).map(|replica| replica.marks().last);
+    let last = |node| s.replica(node, CORE).map(|replica| replica.marks().last);
     let (before, task) = (last(leader), client.spawn(command));
     s.until(PATIENCE, "a follower has the command", || {
         s.others(leader).into_iter().any(|node| last(node) > before)

@@ -188,7 +188,7 @@ fn fences_hold_without_the_core() {
         append(s, &client, partition, second).unwrap();
 
         (1..=3).for_each(|node| s.kill(node));
-        let client = s.client_with(s.options(&[4, 5]));
+        let client = s.client_of(&[4, 5]);
         assert_eq!(s.wait(client.core().resource("printer")), Ok(Some(second.resource)));
         assert_eq!(append(s, &client, partition, second), Ok(()));
         assert_eq!(append(s, &client, partition, first), overtaken_by(second));
@@ -204,7 +204,7 @@ fn a_node_that_waits_for_admission_does_not_hide_the_core() {
         s.start(1);
         s.leader(CORE);
         for _ in 0..5 {
-            s.wait(s.client_with(s.options(&[1, 4, 5])).core().put("a", "1")).unwrap();
+            s.wait(s.client_of(&[1, 4, 5]).core().put("a", "1")).unwrap();
         }
     });
 }
@@ -214,7 +214,7 @@ fn a_node_that_waits_for_admission_does_not_hide_the_core() {
 fn every_node_tells_the_partition_of_a_key() {
     scenario_with(five_nodes, |s| {
         let placed = |node| {
-            let log = s.wait(s.client_with(s.options(&[node])).handle.cluster().open_log("default")).unwrap();
+            let log = s.wait(s.client_of(&[node]).handle.cluster().open_log("default")).unwrap();
             log.partition_for("a key").id()
         };
         let first = placed(1);
@@ -302,7 +302,7 @@ fn a_watch_goes_on_when_nodes_die() {
 fn a_watch_leaves_a_node_that_is_cut_off() {
     scenario(|s| {
         let cut_off = s.leader(CORE);
-        let (core, watcher) = (s.client_with(s.options(&s.others(cut_off))).core(), s.client());
+        let (core, watcher) = (s.client_of(&s.others(cut_off)).core(), s.client());
         let mut watch = watcher.core().watch("", 1);
         let changes = watcher.repeat(Duration::ZERO, async move |_| watch.next().await);
         // Its command leads the watcher to the leader.

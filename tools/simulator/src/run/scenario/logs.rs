@@ -30,31 +30,29 @@ fn left(s: &Scenario) -> Result<(), String> {
 /// Each restart replays the creation from the log of the core, before it reaches the deletion.
 #[test]
 fn a_node_that_was_away_drops_a_deleted_log_and_never_begins_it_again() {
-    scenario_with(
-        |profile| {
-            profile.use_shards(2);
-            profile.machines = true;
-        },
-        |s| {
-            let client = s.client();
-            let log = create(s, &client, LogOptions::until_trimmed().partitions(2));
-            log.partitions().for_each(|partition| _ = s.wait(client.append(partition.id())).unwrap());
-            s.pass(secs(4));
-            s.crash(3);
-            s.leader(CORE);
-            delete(s, &client, &log);
-            s.start(3);
+    let shape = |profile: &mut Profile| {
+        profile.use_shards(2);
+        profile.machines = true;
+    };
+    scenario_with(shape, |s| {
+        let client = s.client();
+        let log = create(s, &client, LogOptions::until_trimmed().partitions(2));
+        log.partitions().for_each(|partition| _ = s.wait(client.append(partition.id())).unwrap());
+        s.pass(secs(4));
+        s.crash(3);
+        s.leader(CORE);
+        delete(s, &client, &log);
+        s.start(3);
+        until_nothing_is_left(s);
+        for _ in 0..2 {
+            s.nodes().into_iter().for_each(|node| s.crash(node));
+            s.start_all();
+            let has = |node, id| s.has_replica(node, id);
+            let is_back = || (1..=3).any(|node| log.info().partitions.iter().any(|id| has(node, id)));
+            s.throughout(secs(2), "no replica comes back", || !is_back());
             until_nothing_is_left(s);
-            for _ in 0..2 {
-                s.nodes().into_iter().for_each(|node| s.crash(node));
-                s.start_all();
-                let has = |node, id| s.run.borrow().cluster.replica(node, id).is_some();
-                let is_back = || (1..=3).any(|node| log.info().partitions.iter().any(|id| has(node, id)));
-                s.throughout(secs(2), "no replica comes back", || !is_back());
-                until_nothing_is_left(s);
-            }
-        },
-    );
+        }
+    });
 }
 
 #[test]
@@ -81,13 +79,12 @@ fn handles_writers_and_tails_of_a_deleted_log_never_reach_the_next_log_of_its_na
 fn a_node_that_is_cut_off_does_not_decide_which_log_has_a_name() {
     scenario(|s| {
         let stale = s.others(s.leader(CORE))[0];
-        let client = s.client_with(s.options(&s.others(stale)));
+        let client = s.client_of(&s.others(stale));
         let old = create(s, &client, LogOptions::until_trimmed());
         s.converge();
         s.isolate(stale);
         let known = || {
-            let log =
-                s.wait(s.client_with(s.options(&[stale])).handle.cluster().open_log_known("wal")).unwrap();
+            let log = s.wait(s.client_of(&[stale]).handle.cluster().open_log_known("wal")).unwrap();
             (log.id(), log.partition_count())
         };
         s.wait(client.handle.cluster().alter_log("wal", LogChange::new().partitions(2))).unwrap();
@@ -184,7 +181,7 @@ fn a_leader_that_crashes_right_after_a_trim_still_gives_a_base() {
             append(); // the next hint follows its hint only after a pause
             s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(10);
             s.wait(partition.trim(Offset(10))).unwrap();
-            let low_water = || s.run.borrow().cluster.replica(leader, id).expect("it runs").marks().low_water;
+            let low_water = || s.replica(leader, id).expect("it runs").marks().low_water;
             s.until(PATIENCE, "entries are removed", || low_water().0 > 10);
             s.others(behind).into_iter().for_each(|node| s.crash(node));
             [leader, behind].into_iter().for_each(|node| s.start(node));
@@ -206,7 +203,7 @@ fn a_replica_with_damage_below_a_trim_keeps_the_records_that_a_snapshot_covers()
         let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
         let (id, damaged) = (partition.id(), s.others(s.leader(partition.id()))[0]);
         let append = || s.wait(client.append_with(id, AppendOptions::new(), &"x".repeat(1500))).unwrap();
-        let marks = |node| s.run.borrow().cluster.replica(node, id).expect("it runs").marks();
+        let marks = |node| s.replica(node, id).expect("it runs").marks();
         s.pass(secs(1));
         let first = append().position.index;
         (1..20).for_each(|_| _ = append());
@@ -234,39 +231,37 @@ fn a_replica_with_damage_below_a_trim_keeps_the_records_that_a_snapshot_covers()
 #[test]
 fn a_trim_frees_a_full_majority_behind_a_long_uncommitted_tail() {
     for one_is_down in [false, true] {
-        scenario_with(
-            |profile| profile.uncommitted_entries = 16,
-            |s| {
-                let (operator, writer) = (s.client(), s.client());
-                let partition = create(s, &operator, LogOptions::until_trimmed()).partition(0);
-                let (id, text) = (partition.id(), "x".repeat(50_000));
-                let append = |client: &Client| client.append_with(id, AppendOptions::new(), &text);
-                let leader = s.leader(id);
-                let marks = || s.run.borrow().cluster.replica(leader, id).unwrap().marks();
-                s.wait(partition.set_cursor("consumer", Offset::ZERO)).unwrap();
-                (0..60).for_each(|_| _ = s.wait(append(&writer)).unwrap());
-                let followers = s.others(leader);
-                if one_is_down {
-                    s.kill(followers[0]);
-                }
-                followers.iter().for_each(|node| s.world.set_capacity(*node, Some(s.world.disk_used(*node))));
-                while marks().last < marks().high_water.plus(16) {
-                    assert!(marks().last.0 < 500, "the followers fill up");
-                    let _sent = append(&writer);
-                    s.pass(ms(50));
-                }
-                s.kill(writer.id());
-                let committed = marks().high_water;
-                s.throughout(secs(17), "nothing is committed", || marks().high_water == committed);
+        let shape = |profile: &mut Profile| profile.uncommitted_entries = 16;
+        scenario_with(shape, |s| {
+            let (operator, writer) = (s.client(), s.client());
+            let partition = create(s, &operator, LogOptions::until_trimmed()).partition(0);
+            let (id, text) = (partition.id(), "x".repeat(50_000));
+            let append = |client: &Client| client.append_with(id, AppendOptions::new(), &text);
+            let leader = s.leader(id);
+            let marks = || s.replica(leader, id).unwrap().marks();
+            s.wait(partition.set_cursor("consumer", Offset::ZERO)).unwrap();
+            (0..60).for_each(|_| _ = s.wait(append(&writer)).unwrap());
+            let followers = s.others(leader);
+            if one_is_down {
+                s.kill(followers[0]);
+            }
+            followers.iter().for_each(|node| s.world.set_capacity(*node, Some(s.world.disk_used(*node))));
+            while marks().last < marks().high_water.plus(16) {
+                assert!(marks().last.0 < 500, "the followers fill up");
+                let _sent = append(&writer);
+                s.pass(ms(50));
+            }
+            s.kill(writer.id());
+            let committed = marks().high_water;
+            s.throughout(secs(17), "nothing is committed", || marks().high_water == committed);
 
-                let released = partition.delete_cursor("consumer");
-                s.pass(ms(100));
-                s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(60);
-                assert_eq!(s.wait_within(secs(5), partition.trim(Offset(60))).unwrap().start, Offset(60));
-                s.wait(released).unwrap();
-                s.wait(append(&operator)).unwrap();
-            },
-        );
+            let released = partition.delete_cursor("consumer");
+            s.pass(ms(100));
+            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(60);
+            assert_eq!(s.wait_within(secs(5), partition.trim(Offset(60))).unwrap().start, Offset(60));
+            s.wait(released).unwrap();
+            s.wait(append(&operator)).unwrap();
+        });
     }
 }
 
@@ -320,22 +315,20 @@ fn a_seal_bars_new_partitions_and_reaches_those_that_its_handle_did_not_know() {
 /// Regression: the log `default` had no settings, so its new replica began at the snapshot, behind the cursor.
 #[test]
 fn a_move_of_the_first_log_keeps_the_records_behind_its_snapshot() {
-    scenario_with(
-        |profile| (profile.machines, profile.replication) = (true, 1),
-        |s| {
-            let (client, from) = (s.client(), s.leader(P0));
-            let to = s.others(from)[0];
-            (0..20).for_each(|_| _ = s.wait(client.append(P0)).unwrap());
-            s.wait(client.partition(P0).set_cursor("reader", Offset(10))).unwrap();
-            s.wait(client.request(ClientRequest::snapshot(P0, tidelog_net::Target::Leader))).unwrap();
-            s.pass(secs(2));
-            let order = tidelog_metadata::Command::Move { partition: P0, from: NodeId(from), to: NodeId(to) };
-            s.insist(ClientRequest::command(&order)).unwrap();
-            s.until(PATIENCE, "the partition has moved", || s.leading(P0) == Some(to));
-            let bounds = s.wait(client.partition(P0).describe()).unwrap().bounds;
-            assert_eq!((bounds.start, bounds.end), (Offset(0), Offset(20)));
-        },
-    );
+    let shape = |profile: &mut Profile| (profile.machines, profile.replication) = (true, 1);
+    scenario_with(shape, |s| {
+        let (client, from) = (s.client(), s.leader(P0));
+        let to = s.others(from)[0];
+        (0..20).for_each(|_| _ = s.wait(client.append(P0)).unwrap());
+        s.wait(client.partition(P0).set_cursor("reader", Offset(10))).unwrap();
+        s.wait(client.request(ClientRequest::snapshot(P0, tidelog_net::Target::Leader))).unwrap();
+        s.pass(secs(2));
+        let order = tidelog_metadata::Command::Move { partition: P0, from: NodeId(from), to: NodeId(to) };
+        s.insist(ClientRequest::command(&order)).unwrap();
+        s.until(PATIENCE, "the partition has moved", || s.leading(P0) == Some(to));
+        let bounds = s.wait(client.partition(P0).describe()).unwrap().bounds;
+        assert_eq!((bounds.start, bounds.end), (Offset(0), Offset(20)));
+    });
 }
 
 #[test]

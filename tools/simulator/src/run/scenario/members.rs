@@ -3,33 +3,10 @@
 use super::*;
 use tidelog_metadata::Reason;
 use tidelog_net::Target;
-use tidelog_net::client::{AppendOptions, Appended, Index, Level, WaitStatus};
+use tidelog_net::client::{AppendOptions, Level, WaitStatus};
 
-fn ids(nodes: &[NodeId]) -> Vec<u64> {
+pub(super) fn numbers(nodes: &[NodeId]) -> Vec<u64> {
     nodes.iter().map(|node| node.0).collect()
-}
-
-/// The voters of a partition, once it has a leader.
-pub(super) fn voters(s: &Scenario, partition: PartitionId) -> Vec<u64> {
-    let leader = s.leader(partition);
-    s.run.borrow().cluster.voters(leader, partition.0)
-}
-
-/// The id of a partition's configuration, once it has a leader.
-pub(super) fn configuration(s: &Scenario, partition: PartitionId) -> Index {
-    let leader = s.leader(partition);
-    s.run.borrow().cluster.replica(leader, partition).expect("it leads").log().configured_at().index
-}
-
-fn has_replica(s: &Scenario, node: u64, partition: PartitionId) -> bool {
-    s.run.borrow().cluster.replica(node, partition).is_some()
-}
-
-/// A client appends one record after the other.
-fn appending(s: &Scenario) -> Load<Result<Appended, Error>> {
-    let load = s.client().repeat(ms(5), async |client| client.append(P0).await);
-    s.progress(&load, 20);
-    load
 }
 
 /// Stops the balancing. Returns the voters of partition 0, and the nodes without a replica of it.
@@ -38,14 +15,14 @@ fn frozen(s: &Scenario) -> (Vec<u64>, Vec<u64>) {
     s.until(PATIENCE, "all nodes are members, and all leaders have reported", || {
         s.nodes().into_iter().all(|node| s.map_of(node, |map| map.all().all(|(_, held)| held.reported)))
     });
-    let old = voters(s, P0);
+    let old = s.voters(P0);
     (old.clone(), s.nodes().into_iter().filter(|node| !old.contains(node)).collect())
 }
 
 /// Asks for other members of partition 0, again and again while the answer says so.
 fn reconfigure(s: &Scenario, voters: &[u64], learners: &[u64], force: bool) -> Result<(), Error> {
     let nodes = |ids: &[u64]| Vec::from_iter(BTreeSet::from_iter(ids.iter().copied().map(NodeId)));
-    let request = ClientRequest::change_members(P0, configuration(s, P0), nodes(voters), nodes(learners));
+    let request = ClientRequest::change_members(P0, s.configuration(P0), nodes(voters), nodes(learners));
     s.insist(if force { request.forced() } else { request })
 }
 
@@ -74,7 +51,7 @@ fn wait_replaced(s: &Scenario, node: u64) {
             operator.sleep(ms(100)).await;
         }
     });
-    s.until(PATIENCE, "the node has the core", || has_replica(s, node, CORE));
+    s.until(PATIENCE, "the node has the core", || s.has_replica(node, CORE));
 }
 
 /// Waits until some node lists a wait of this kind.
@@ -89,57 +66,46 @@ pub(super) fn wait_of(s: &Scenario, kind: &str) -> WaitStatus {
     panic!("no node lists a wait of the kind {kind}");
 }
 
-fn four_nodes(profile: &mut Profile) {
-    profile.nodes = vec![1, 2, 3, 4];
-}
-
 /// Two of three voters are replaced, and each step loses its leader. The nodes that were left give their logs back.
 #[test]
 fn a_partition_moves_under_load_while_its_leaders_are_killed() {
-    scenario_with(
-        |profile| profile.nodes = vec![1, 2, 3, 4, 5],
-        |s| {
-            let ((old, new), load) = (frozen(s), appending(s));
-            for (from, to) in old.iter().copied().zip(new.iter().copied()) {
-                let mut seen = configuration(s, P0);
-                s.wait(s.client().core().move_replica(P0, NodeId(from), NodeId(to))).unwrap();
-                while voters(s, P0).contains(&from) {
-                    let leader = s.leader(P0);
-                    s.until(PATIENCE, "the next step", || {
-                        let run = s.run.borrow();
-                        run.cluster
-                            .replica(leader, P0)
-                            .is_none_or(|it| !it.is_leader() || it.log().configured_at().index > seen)
-                    });
-                    s.kill(leader);
-                    s.progress(&load, 5);
-                    seen = configuration(s, P0);
-                    s.start(leader);
-                }
-                s.rest();
+    scenario_with(of_nodes(5), |s| {
+        let ((old, new), load) = (frozen(s), s.appending(ms(5)));
+        for (from, to) in old.iter().copied().zip(new.iter().copied()) {
+            let mut seen = s.configuration(P0);
+            s.wait(s.client().core().move_replica(P0, NodeId(from), NodeId(to))).unwrap();
+            while s.voters(P0).contains(&from) {
+                let leader = s.leader(P0);
+                s.until(PATIENCE, "the next step", || {
+                    s.replica(leader, P0)
+                        .is_none_or(|it| !it.is_leader() || it.log().configured_at().index > seen)
+                });
+                s.kill(leader);
+                s.progress(&load, 5);
+                seen = s.configuration(P0);
+                s.start(leader);
             }
-            s.wait(load.finish());
-            s.until(PATIENCE, "the old replicas end", || {
-                old[..2].iter().all(|node| !has_replica(s, *node, P0))
-            });
-            s.kill_all();
-            s.start_all();
-            assert_eq!(BTreeSet::from_iter(voters(s, P0)), BTreeSet::from([old[2], new[0], new[1]]));
-            assert!(old[..2].iter().all(|node| !has_replica(s, *node, P0)));
-            s.converge();
-        },
-    );
+            s.rest();
+        }
+        s.wait(load.finish());
+        s.until(PATIENCE, "the old replicas end", || old[..2].iter().all(|node| !s.has_replica(*node, P0)));
+        s.kill_all();
+        s.start_all();
+        assert_eq!(BTreeSet::from_iter(s.voters(P0)), BTreeSet::from([old[2], new[0], new[1]]));
+        assert!(old[..2].iter().all(|node| !s.has_replica(*node, P0)));
+        s.converge();
+    });
 }
 
 /// The partition's leader knows the move, but not its cancellation. It leads from the start, or later.
 #[test]
 fn a_cancelled_move_is_not_carried_out_by_a_leader_with_an_old_map() {
     for leads_from_the_start in [false, true] {
-        scenario_with(four_nodes, |s| {
+        scenario_with(of_nodes(4), |s| {
             let (old, new) = frozen(s);
             let (stale, other, leaves, comes) = (old[0], old[1], old[2], new[0]);
             s.make_leader(
-                voters(s, CORE).into_iter().find(|node| *node != stale).expect("three voters"),
+                s.voters(CORE).into_iter().find(|node| *node != stale).expect("three voters"),
                 CORE,
             );
             s.make_leader(if leads_from_the_start { stale } else { other }, P0);
@@ -163,7 +129,7 @@ fn a_cancelled_move_is_not_carried_out_by_a_leader_with_an_old_map() {
             );
             s.run.borrow().cluster.drop_messages_of(stale, None);
             s.rest();
-            assert_eq!(voters(s, P0), old);
+            assert_eq!(s.voters(P0), old);
         });
     }
 }
@@ -171,12 +137,11 @@ fn a_cancelled_move_is_not_carried_out_by_a_leader_with_an_old_map() {
 /// Regression: the drained node kept its vote in the core, while node 4 stayed a learner.
 #[test]
 fn the_core_outlives_one_failure_beside_a_drained_node_that_is_off() {
-    scenario_with(four_nodes, |s| {
+    scenario_with(of_nodes(4), |s| {
         s.wait(s.client().core().drain(NodeId(1), true)).unwrap();
         s.until(PATIENCE, "the vote has moved", || {
-            let run = s.run.borrow();
-            run.cluster.replica(2, CORE).is_some_and(|core| {
-                ids(core.configuration().voters()) == [2, 3, 4] && !core.configuration().is_joint()
+            s.replica(2, CORE).is_some_and(|core| {
+                numbers(core.configuration().voters()) == [2, 3, 4] && !core.configuration().is_joint()
             })
         });
         s.until(PATIENCE, "the replicas have moved", || s.map(|map| !map.holds(NodeId(1))));
@@ -192,63 +157,58 @@ fn the_core_outlives_one_failure_beside_a_drained_node_that_is_off() {
 /// directory.
 #[test]
 fn a_fourth_node_joins_and_a_founder_leaves() {
-    scenario_with(
-        |profile| profile.later_nodes = vec![4],
-        |s| {
-            let (load, client) = (appending(s), s.client());
-            s.start_joining(4);
-            let refused = reconfigure(s, &[1, 2, 3], &[4], false).unwrap_err().to_string();
-            assert!(refused.contains("tidelog member add 4"), "it is no member of the cluster: {refused}");
-            s.admit(4, false).unwrap();
-            s.remove(1);
-            s.stop(1);
-            assert_eq!((voters(s, P0), voters(s, CORE)), (vec![2, 3, 4], vec![2, 3, 4]));
-            let refused = reconfigure(s, &[2, 3, 4], &[1], false).unwrap_err().to_string();
-            assert!(refused.contains("node 1 was removed from the cluster"), "{refused}");
-            s.wait(load.finish());
+    let shape = |profile: &mut Profile| profile.later_nodes = vec![4];
+    scenario_with(shape, |s| {
+        let (load, client) = (s.appending(ms(5)), s.client());
+        s.start_joining(4);
+        let refused = reconfigure(s, &[1, 2, 3], &[4], false).unwrap_err().to_string();
+        assert!(refused.contains("tidelog member add 4"), "it is no member of the cluster: {refused}");
+        s.admit(4, false).unwrap();
+        s.remove(1);
+        s.stop(1);
+        assert_eq!((s.voters(P0), s.voters(CORE)), (vec![2, 3, 4], vec![2, 3, 4]));
+        let refused = reconfigure(s, &[2, 3, 4], &[1], false).unwrap_err().to_string();
+        assert!(refused.contains("node 1 was removed from the cluster"), "{refused}");
+        s.wait(load.finish());
 
-            s.make_leader(4, P0);
-            let fence = s.wait(client.core().grant("job", "a", secs(3600))).unwrap().unwrap();
-            s.wait(client.append_with(P0, AppendOptions::new().fence(fence), "")).unwrap();
+        s.make_leader(4, P0);
+        let fence = s.wait(client.core().grant("job", "a", secs(3600))).unwrap().unwrap();
+        s.wait(client.append_with(P0, AppendOptions::new().fence(fence), "")).unwrap();
 
-            s.kill_all();
-            [3, 4].into_iter().for_each(|node| s.start(node));
-            s.leader(P0);
-            s.wait(s.client().append(P0)).unwrap();
-            s.start(2);
-            empty(s, 1);
-            assert!(s.admit(1, true).unwrap_err().to_string().contains("node 1 is no member of the cluster"));
-            s.admit(1, false).unwrap();
-            s.until(PATIENCE, "the initial member has the core again", || has_replica(s, 1, CORE));
-        },
-    );
+        s.kill_all();
+        [3, 4].into_iter().for_each(|node| s.start(node));
+        s.leader(P0);
+        s.wait(s.client().append(P0)).unwrap();
+        s.start(2);
+        empty(s, 1);
+        assert!(s.admit(1, true).unwrap_err().to_string().contains("node 1 is no member of the cluster"));
+        s.admit(1, false).unwrap();
+        s.until(PATIENCE, "the initial member has the core again", || s.has_replica(1, CORE));
+    });
 }
 
 /// The core's leader dies too. The new directory then is the second vote of each majority.
 #[test]
 fn a_replacement_is_carried_out_after_its_command_is_gone() {
-    scenario_with(
-        |profile| profile.use_shards(2),
-        |s| {
-            frozen(s);
-            s.wait(s.client().append(P0)).unwrap();
-            empty(s, 3);
-            order_replacement(s, 3);
-            let leader = s.leader(CORE);
-            s.kill(leader);
-            s.start(leader);
-            wait_replaced(s, 3);
-            s.until(PATIENCE, "it votes in the core", || {
-                s.run.borrow().cluster.replica(3, CORE).is_some_and(|core| {
-                    core.configuration().voters().len() == 3 && !core.configuration().is_joint()
-                })
-            });
-            s.admit(3, true).unwrap();
-            s.kill(1);
-            assert!(s.partitions().into_iter().all(|partition| voters(s, partition) == [1, 2, 3]));
-            s.wait(s.client().append(P0)).unwrap();
-        },
-    );
+    scenario_with(two_shards, |s| {
+        frozen(s);
+        s.wait(s.client().append(P0)).unwrap();
+        empty(s, 3);
+        order_replacement(s, 3);
+        let leader = s.leader(CORE);
+        s.kill(leader);
+        s.start(leader);
+        wait_replaced(s, 3);
+        s.until(PATIENCE, "it votes in the core", || {
+            s.replica(3, CORE).is_some_and(|core| {
+                core.configuration().voters().len() == 3 && !core.configuration().is_joint()
+            })
+        });
+        s.admit(3, true).unwrap();
+        s.kill(1);
+        assert!(s.partitions().into_iter().all(|partition| s.voters(partition) == [1, 2, 3]));
+        s.wait(s.client().append(P0)).unwrap();
+    });
 }
 
 /// The connection to the lost directory still looked alive. The leader took it for the new one, and reported success.
@@ -258,7 +218,7 @@ fn a_replacement_right_after_a_power_cut_admits_the_new_directory() {
         frozen(s);
         s.make_leader(1, CORE);
         s.pass(secs(2));
-        let operator = s.client_with(s.options(&[1]));
+        let operator = s.client_of(&[1]);
         s.wait(operator.core().nodes()).unwrap();
         s.isolate(3);
         s.crash(3);
@@ -286,7 +246,7 @@ fn a_node_that_is_emptied_again_at_once_is_replaced_again() {
         empty(s, 3);
         s.admit(3, true).unwrap();
         wait_replaced(s, 3);
-        assert_eq!(voters(s, P0), [1, 2, 3]);
+        assert_eq!(s.voters(P0), [1, 2, 3]);
         s.converge();
     });
 }
@@ -294,7 +254,7 @@ fn a_node_that_is_emptied_again_at_once_is_replaced_again() {
 /// Regression: three voters were taken for enough, and the fourth was left out.
 #[test]
 fn one_of_four_voters_is_replaced_and_votes_again() {
-    scenario_with(four_nodes, |s| {
+    scenario_with(of_nodes(4), |s| {
         let (old, new) = frozen(s);
         reconfigure(s, &old, &new, false).unwrap();
         reconfigure(s, &[1, 2, 3, 4], &[], false).unwrap();
@@ -304,7 +264,7 @@ fn one_of_four_voters_is_replaced_and_votes_again() {
         empty(s, 3);
         s.admit(3, true).unwrap();
         wait_replaced(s, 3);
-        assert_eq!(voters(s, P0), [1, 2, 3, 4]);
+        assert_eq!(s.voters(P0), [1, 2, 3, 4]);
     });
 }
 
@@ -312,7 +272,7 @@ fn one_of_four_voters_is_replaced_and_votes_again() {
 #[test]
 fn all_founders_are_replaced_one_by_one() {
     scenario(|s| {
-        let load = appending(s);
+        let load = s.appending(ms(5));
         for (node, killed_after) in [(1, 20), (2, 150), (3, 400)] {
             empty(s, node);
             order_replacement(s, node);
@@ -323,7 +283,7 @@ fn all_founders_are_replaced_one_by_one() {
             }
             s.admit(node, true).unwrap();
             wait_replaced(s, node);
-            assert_eq!((voters(s, P0), voters(s, CORE)), (vec![1, 2, 3], vec![1, 2, 3]));
+            assert_eq!((s.voters(P0), s.voters(CORE)), (vec![1, 2, 3], vec![1, 2, 3]));
             s.progress(&load, 20);
         }
         s.wait(load.finish());
@@ -337,65 +297,60 @@ fn all_founders_are_replaced_one_by_one() {
 /// Two of five nodes are down, so some partitions have no leader. They neither delay the others nor are skipped.
 #[test]
 fn a_replacement_waits_for_partitions_that_nobody_leads() {
-    scenario_with(
-        |profile| (profile.nodes, profile.partitions) = (vec![1, 2, 3, 4, 5], 8),
-        |s| {
-            let (old, _) = frozen(s);
-            s.until(PATIENCE, "five nodes vote in the core", || {
-                s.run.borrow().cluster.voters(1, CORE.0).len() == 5
-            });
-            s.pass(secs(1));
-            let (down, lost) = (old[0], old[1]);
-            let both =
-                |partition: &PartitionId| old[..2].iter().all(|node| voters(s, *partition).contains(node));
-            let leaderless = (0..8).map(PartitionId).filter(both).count() as u64;
-            s.kill(down);
-            empty(s, lost);
-            s.admit(lost, true).unwrap();
-            assert!(wait_of(s, "move_idle").waited_ms >= 10_000);
-            assert_eq!(s.wait(s.client().core().progress(NodeId(lost))).unwrap().lost, leaderless);
-            s.start(down);
-            wait_replaced(s, lost);
-            assert_eq!(voters(s, P0), old);
-        },
-    );
+    let shape = |profile: &mut Profile| (profile.nodes, profile.partitions) = (vec![1, 2, 3, 4, 5], 8);
+    scenario_with(shape, |s| {
+        let (old, _) = frozen(s);
+        s.until(PATIENCE, "five nodes vote in the core", || {
+            s.run.borrow().cluster.voters(1, CORE.0).len() == 5
+        });
+        s.pass(secs(1));
+        let (down, lost) = (old[0], old[1]);
+        let both = |partition: &PartitionId| old[..2].iter().all(|node| s.voters(*partition).contains(node));
+        let leaderless = (0..8).map(PartitionId).filter(both).count() as u64;
+        s.kill(down);
+        empty(s, lost);
+        s.admit(lost, true).unwrap();
+        assert!(wait_of(s, "move_idle").waited_ms >= 10_000);
+        assert_eq!(s.wait(s.client().core().progress(NodeId(lost))).unwrap().lost, leaderless);
+        s.start(down);
+        wait_replaced(s, lost);
+        assert_eq!(s.voters(P0), old);
+    });
 }
 
 /// Clients that know only the initial members are redirected to the joined nodes. Those find each other without the
 /// initial members.
 #[test]
 fn a_cluster_moves_to_nodes_that_joined_later() {
-    scenario_with(
-        |profile| profile.later_nodes = vec![4, 5, 6],
-        |s| {
-            let early = s.client();
-            s.wait(early.append(P0)).unwrap();
-            frozen(s);
-            for (from, to) in [(1, 4), (2, 5), (3, 6)] {
-                s.start_joining(to);
-                s.admit(to, false).unwrap();
-                s.wait(early.core().move_replica(P0, NodeId(from), NodeId(to))).unwrap();
-                s.rest();
-            }
-            s.until(PATIENCE, "no initial member has the partition", || {
-                (1..=3).all(|node| !has_replica(s, node, P0))
-            });
-            s.wait(early.read(P0, Offset::ZERO, Level::Local, Target::Leader)).unwrap();
-            (1..=3).for_each(|node| s.kill(node));
-            (1..=3).for_each(|node| s.start(node));
-            s.leader(CORE);
-            s.wait(s.client_with(s.options(&[1, 2, 3])).append(P0)).unwrap();
+    let shape = |profile: &mut Profile| profile.later_nodes = vec![4, 5, 6];
+    scenario_with(shape, |s| {
+        let early = s.client();
+        s.wait(early.append(P0)).unwrap();
+        frozen(s);
+        for (from, to) in [(1, 4), (2, 5), (3, 6)] {
+            s.start_joining(to);
+            s.admit(to, false).unwrap();
+            s.wait(early.core().move_replica(P0, NodeId(from), NodeId(to))).unwrap();
+            s.rest();
+        }
+        s.until(PATIENCE, "no initial member has the partition", || {
+            (1..=3).all(|node| !s.has_replica(node, P0))
+        });
+        s.wait(early.read(P0, Offset::ZERO, Level::Local, Target::Leader)).unwrap();
+        (1..=3).for_each(|node| s.kill(node));
+        (1..=3).for_each(|node| s.start(node));
+        s.leader(CORE);
+        s.wait(s.client_of(&[1, 2, 3]).append(P0)).unwrap();
 
-            for initial_member in 1..=3 {
-                s.remove(initial_member);
-                s.kill(initial_member);
-            }
-            s.kill_all();
-            (4..=6).for_each(|node| s.start(node));
-            assert_eq!((voters(s, P0), voters(s, CORE)), (vec![4, 5, 6], vec![4, 5, 6]));
-            s.wait(s.client_with(s.options(&[4])).append(P0)).unwrap();
-        },
-    );
+        for initial_member in 1..=3 {
+            s.remove(initial_member);
+            s.kill(initial_member);
+        }
+        s.kill_all();
+        (4..=6).for_each(|node| s.start(node));
+        assert_eq!((s.voters(P0), s.voters(CORE)), (vec![4, 5, 6], vec![4, 5, 6]));
+        s.wait(s.client_of(&[4]).append(P0)).unwrap();
+    });
 }
 
 /// Each wait is listed with a command, and that command ends it.
@@ -416,17 +371,17 @@ fn no_change_goes_below_the_replication_factor_without_force() {
         s.wait(core.remove(NodeId(3))).unwrap();
         s.pass(secs(10));
         assert!(wait_of(s, "no_place").waited_ms >= 9_000);
-        assert_eq!((voters(s, P0), voters(s, CORE)), (vec![1, 2, 3], vec![1, 2, 3]));
+        assert_eq!((s.voters(P0), s.voters(CORE)), (vec![1, 2, 3], vec![1, 2, 3]));
         s.wait(core.remove_by_force(NodeId(3))).unwrap();
         s.until(PATIENCE, "the node has left", || s.map(|map| map.is_gone(NodeId(3))));
-        assert_eq!(voters(s, P0), [1, 2]);
+        assert_eq!(s.voters(P0), [1, 2]);
         assert!(wait_of(s, "too_few_nodes").command.starts_with("tidelog member add"));
     });
 }
 
 #[test]
 fn the_status_names_the_way_out_of_a_move_and_of_a_replacement_that_wait() {
-    scenario_with(four_nodes, |s| {
+    scenario_with(of_nodes(4), |s| {
         let ((old, new), core) = (frozen(s), s.client().core());
         s.run.borrow().cluster.drop_messages_of(new[0], Some(P0));
         s.wait(core.move_replica(P0, NodeId(old[0]), NodeId(new[0]))).unwrap();
@@ -443,7 +398,7 @@ fn the_status_names_the_way_out_of_a_move_and_of_a_replacement_that_wait() {
         assert_eq!(wait_of(s, "node_away").command, format!("tidelog member remove {}", old[0]));
         s.remove(old[0]);
         s.pass(secs(1));
-        assert_eq!(voters(s, P0), s.others(old[0]));
+        assert_eq!(s.voters(P0), s.others(old[0]));
         assert!(s.others(old[0]).into_iter().all(|node| s.status(node).waits.is_empty()));
     });
 }
@@ -452,44 +407,38 @@ fn the_status_names_the_way_out_of_a_move_and_of_a_replacement_that_wait() {
 /// for so many.
 #[test]
 fn two_hundred_small_partitions_have_all_their_copies_again_within_three_seconds() {
-    scenario_with(
-        |profile| profile.partitions = 200,
-        |s| {
-            empty(s, 3);
-            let began = s.now();
-            s.admit(3, true).unwrap();
-            wait_replaced(s, 3);
-            assert!(s.now() - began < secs(3), "{:?}", s.now() - began);
-            assert!(s.partitions().into_iter().all(|partition| voters(s, partition) == [1, 2, 3]));
-        },
-    );
+    scenario_with(of_partitions(200), |s| {
+        empty(s, 3);
+        let began = s.now();
+        s.admit(3, true).unwrap();
+        wait_replaced(s, 3);
+        assert!(s.now() - began < secs(3), "{:?}", s.now() - began);
+        assert!(s.partitions().into_iter().all(|partition| s.voters(partition) == [1, 2, 3]));
+    });
 }
 
 /// Large partitions that are copied together share one rate, and none of them might ever catch up.
 #[test]
 fn a_leader_copies_only_two_large_partitions_to_a_node_at_a_time() {
-    scenario_with(
-        |profile| profile.partitions = 4,
-        |s| {
-            let (client, record, all) = (s.client(), "x".repeat(64 << 10), || (0..4).map(PartitionId));
-            for partition in all() {
-                s.make_leader(1, partition);
-                (0..20).for_each(|_| {
-                    drop(s.wait(client.append_with(partition, AppendOptions::new(), &record)).unwrap())
-                });
-            }
-            empty(s, 3);
-            order_replacement(s, 3);
-            let mut most = 0;
-            s.until(PATIENCE, "all partitions are copied", || {
-                let run = s.run.borrow();
-                let led = || all().filter_map(|partition| run.cluster.replica(1, partition));
-                let begun = || led().filter(|it| it.configuration().joined_node(NodeId(3)).is_some());
-                let lags = |peer: tidelog_consensus::Peer| peer.node.0 == 3 && peer.matched < Index(10);
-                most = most.max(begun().filter(|it| it.followers().any(lags)).count());
-                begun().filter(|it| it.configuration().voters().len() == 3).count() == 4
+    scenario_with(of_partitions(4), |s| {
+        let (client, record, all) = (s.client(), "x".repeat(64 << 10), || (0..4).map(PartitionId));
+        for partition in all() {
+            s.make_leader(1, partition);
+            (0..20).for_each(|_| {
+                drop(s.wait(client.append_with(partition, AppendOptions::new(), &record)).unwrap())
             });
-            assert_eq!(most, 2);
-        },
-    );
+        }
+        empty(s, 3);
+        order_replacement(s, 3);
+        let mut most = 0;
+        s.until(PATIENCE, "all partitions are copied", || {
+            let run = s.run.borrow();
+            let led = || all().filter_map(|partition| run.cluster.replica(1, partition));
+            let begun = || led().filter(|it| it.configuration().joined_node(NodeId(3)).is_some());
+            let lags = |peer: tidelog_consensus::Peer| peer.node.0 == 3 && peer.matched < Index(10);
+            most = most.max(begun().filter(|it| it.followers().any(lags)).count());
+            begun().filter(|it| it.configuration().voters().len() == 3).count() == 4
+        });
+        assert_eq!(most, 2);
+    });
 }

@@ -7,26 +7,24 @@ use tidelog_types::{Sequence, SessionKey, SessionRef};
 /// Regression: a connection could open only a few writers within an hour, even one after the other.
 #[test]
 fn dropped_writers_and_closed_sessions_give_their_places_back() {
-    scenario_with(
-        |profile| profile.sessions_per_connection = 2,
-        |s| {
-            let client = s.client();
-            let log = s
-                .wait(client.handle.cluster().create_log("jobs", LogOptions::until_trimmed()))
-                .unwrap()
-                .partition(0);
-            s.wait(client.append(log.id())).unwrap();
-            for key in (0..4).map(SessionKey) {
-                drop(s.wait(log.writer()).unwrap());
-                s.wait(s.wait(log.writer()).unwrap().close()).unwrap();
-                let session = s.wait(log.open_session(key)).unwrap();
-                s.wait(log.close_session(key, session)).unwrap();
-                let late = log.append_once(SessionRef { session, sequence: Sequence(1) }, "late");
-                assert_eq!(s.wait(late), Err(RequestError::SessionExpired.into()));
-            }
-            let _held = [(); 2].map(|()| s.wait(log.writer()).unwrap());
-            assert!(matches!(s.wait(log.writer()), Err(Error::Refused(RequestError::SessionsFull { .. }))));
-            s.wait(log.take_over()).unwrap();
-        },
-    );
+    let shape = |profile: &mut Profile| profile.sessions_per_connection = 2;
+    scenario_with(shape, |s| {
+        let client = s.client();
+        let log = s
+            .wait(client.handle.cluster().create_log("jobs", LogOptions::until_trimmed()))
+            .unwrap()
+            .partition(0);
+        s.wait(client.append(log.id())).unwrap();
+        for key in (0..4).map(SessionKey) {
+            drop(s.wait(log.writer()).unwrap());
+            s.wait(s.wait(log.writer()).unwrap().close()).unwrap();
+            let session = s.wait(log.open_session(key)).unwrap();
+            s.wait(log.close_session(key, session)).unwrap();
+            let late = log.append_once(SessionRef { session, sequence: Sequence(1) }, "late");
+            assert_eq!(s.wait(late), Err(RequestError::SessionExpired.into()));
+        }
+        let _held = [(); 2].map(|()| s.wait(log.writer()).unwrap());
+        assert!(matches!(s.wait(log.writer()), Err(Error::Refused(RequestError::SessionsFull { .. }))));
+        s.wait(log.take_over()).unwrap();
+    });
 }

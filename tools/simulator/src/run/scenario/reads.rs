@@ -93,7 +93,7 @@ fn a_tail_goes_on_when_its_leader_is_killed() {
         let append = || Some(s.wait(writer.append(P0)).unwrap().index);
         // `None` stands for the tail's notice that it has caught up.
         let mut expected = vec![append(), append(), None];
-        let tail = s.client_with(s.options(&[leader])).tail(P0, Start::First, Target::Leader);
+        let tail = s.client_of(&[leader]).tail(P0, Start::First, Target::Leader);
         s.progress(&tail, 3);
 
         s.kill(leader);
@@ -112,63 +112,58 @@ fn a_tail_goes_on_when_its_leader_is_killed() {
 /// checker of linearizability judges the history at the end.
 #[test]
 fn reads_of_all_nodes_are_linearizable_while_leaders_stop_and_die() {
-    scenario_with(
-        |profile| profile.leases = Some(1000),
-        |s| {
-            let client = || s.client_with(s.options(&s.nodes()).timeout(secs(2)));
-            let writers = [(); 2].map(|()| client().repeat(ms(10), async |client| client.append(P0).await));
-            let readers = [1, 2, 3].map(|node| {
-                let (mut levels, mut from) = ([Level::Linearizable, Level::Lease], Offset::ZERO);
-                client().repeat(ms(10), async move |client| {
-                    levels.reverse();
-                    let read = client.read(P0, from, levels[0], Target::Node(NodeId(node))).await;
-                    read.map(|read| from = read.bounds.end)
-                })
-            });
-            let reads = || readers.iter().map(Load::successes).sum::<usize>();
-            s.pause_and_kill_leaders(P0, || {
-                writers.iter().for_each(|writer| s.progress(writer, 5));
-                let goal = reads() + 20;
-                s.until(PATIENCE, "reads are answered", || reads() >= goal);
-            });
-            readers.iter().for_each(|reader| s.progress(reader, 5));
-        },
-    );
+    let shape = |profile: &mut Profile| profile.leases = Some(1000);
+    scenario_with(shape, |s| {
+        let client = || s.client_with(s.options(&s.nodes()).timeout(secs(2)));
+        let writers = [(); 2].map(|()| client().repeat(ms(10), async |client| client.append(P0).await));
+        let readers = [1, 2, 3].map(|node| {
+            let (mut levels, mut from) = ([Level::Linearizable, Level::Lease], Offset::ZERO);
+            client().repeat(ms(10), async move |client| {
+                levels.reverse();
+                let read = client.read(P0, from, levels[0], Target::Node(NodeId(node))).await;
+                read.map(|read| from = read.bounds.end)
+            })
+        });
+        let reads = || readers.iter().map(Load::successes).sum::<usize>();
+        s.pause_and_kill_leaders(P0, || {
+            writers.iter().for_each(|writer| s.progress(writer, 5));
+            let goal = reads() + 20;
+            s.until(PATIENCE, "reads are answered", || reads() >= goal);
+        });
+        readers.iter().for_each(|reader| s.progress(reader, 5));
+    });
 }
 
 /// Regression: the reads of tails used up a connection's request limit, even after the tails were dropped.
 #[test]
 fn tails_hold_up_no_append_and_dropped_ones_are_cancelled() {
-    scenario_with(
-        |profile| profile.partitions = 2,
-        |s| {
-            const OTHER: PartitionId = PartitionId(1);
-            let leader = s.leader(P0);
-            s.make_leader(leader, OTHER);
-            let client = s.client_with(s.options(&[leader]).in_flight_max(4200));
-            let next = Start::from(s.wait(client.append(P0)).unwrap().offsets.end);
-            let parked = || {
-                let bounds = s.status(leader).bounds;
-                bounds.into_iter().find(|bound| bound.name == "parked_reads").expect("it is a bound").used
-            };
-            let kept = client.tail(P0, next, Target::Leader);
-            let mut tails = Vec::from_iter((0..4199).map(|_| client.partition(P0).tail(next)));
-            for _ in 0..20 {
-                for tail in &mut tails {
-                    while tail.poll_next(&mut Context::from_waker(Waker::noop())).is_ready() {}
-                }
-                s.pass(ms(50));
+    scenario_with(of_partitions(2), |s| {
+        const OTHER: PartitionId = PartitionId(1);
+        let leader = s.leader(P0);
+        s.make_leader(leader, OTHER);
+        let client = s.client_with(s.options(&[leader]).in_flight_max(4200));
+        let next = Start::from(s.wait(client.append(P0)).unwrap().offsets.end);
+        let parked = || {
+            let bounds = s.status(leader).bounds;
+            bounds.into_iter().find(|bound| bound.name == "parked_reads").expect("it is a bound").used
+        };
+        let kept = client.tail(P0, next, Target::Leader);
+        let mut tails = Vec::from_iter((0..4199).map(|_| client.partition(P0).tail(next)));
+        for _ in 0..20 {
+            for tail in &mut tails {
+                while tail.poll_next(&mut Context::from_waker(Waker::noop())).is_ready() {}
             }
-            assert_eq!(parked(), 4095, "the last place of the connection stays free for cancellations");
-            s.wait_within(ms(100), client.append(OTHER)).unwrap();
+            s.pass(ms(50));
+        }
+        assert_eq!(parked(), 4095, "the last place of the connection stays free for cancellations");
+        s.wait_within(ms(100), client.append(OTHER)).unwrap();
 
-            drop(tails);
-            s.pass(secs(2));
-            assert_eq!(parked(), 1);
-            kept.take();
-            let at = s.wait(client.append(P0)).unwrap().index;
-            s.pass(ms(100));
-            assert!(matches!(&kept.take()[..], [Ok(TailEvent::Record(record))] if record.index == at));
-        },
-    );
+        drop(tails);
+        s.pass(secs(2));
+        assert_eq!(parked(), 1);
+        kept.take();
+        let at = s.wait(client.append(P0)).unwrap().index;
+        s.pass(ms(100));
+        assert!(matches!(&kept.take()[..], [Ok(TailEvent::Record(record))] if record.index == at));
+    });
 }

@@ -1,18 +1,16 @@
 //! Partitions that cannot recover by themselves, and the recovery planner that an operator uses for them.
 
+use super::members::numbers;
 use super::*;
 use crate::platter::{self, Item, kind};
 use tidelog_net::client::admin::{
     Admin, Consent, Nodes, PartitionPlan, Prospect, Recovery, RecoveryError, RecoveryPlan,
 };
 use tidelog_net::client::{
-    Generation, Index, LogChange, LogOptions, PartitionStatus, Sequence, SessionKey, SessionRef,
+    Generation, LogChange, LogOptions, PartitionStatus, Sequence, SessionKey, SessionRef, Start, TailError,
+    TailEvent,
 };
 use tidelog_types::Suspended;
-
-fn of_nodes(count: u64) -> impl Fn(&mut Profile) {
-    move |profile| profile.nodes = (1..=count).collect()
-}
 
 fn five_replicas(profile: &mut Profile) {
     (profile.nodes, profile.replication) = ((1..=5).collect(), 5);
@@ -31,10 +29,6 @@ fn wait(s: &Scenario, node: u64) -> tidelog::WaitStatus {
     s.status(node).waits.into_iter().find(|wait| wait.partition == Some(P0)).expect("it waits")
 }
 
-fn numbers(nodes: &[NodeId]) -> Vec<u64> {
-    nodes.iter().map(|node| node.0).collect()
-}
-
 fn voters(s: &Scenario, partition: PartitionId) -> Vec<u64> {
     numbers(&replica(s, s.leader(partition), partition).expect("it leads").voters)
 }
@@ -42,7 +36,7 @@ fn voters(s: &Scenario, partition: PartitionId) -> Vec<u64> {
 /// The plan for all partitions. Leaders that were left alone have stepped down by then.
 fn plan(s: &Scenario) -> RecoveryPlan {
     s.pass(secs(2));
-    let admin = Admin::new(s.client_with(s.options(&running(s))).handle);
+    let admin = Admin::new(s.client_of(&running(s)).handle);
     let mut survey = s.wait(admin.survey(running(s))).unwrap();
     survey.silent.extend(s.nodes().into_iter().filter(|node| !s.world.is_up(*node)));
     RecoveryPlan::new(survey, None).unwrap()
@@ -61,7 +55,7 @@ fn accept(s: &Scenario, lost: impl Into<Nodes>) -> Result<Recovery, RecoveryErro
 /// Does what `tidelog recover apply` does.
 fn apply(s: &Scenario, lost: impl Into<Nodes>) -> Result<(), RecoveryError> {
     let mut recovery = accept(s, lost)?;
-    let operator = s.client_with(s.options(&running(s)));
+    let operator = s.client_of(&running(s));
     let (admin, limit) = (Admin::new(operator.handle), s.now() + PATIENCE);
     while let Some(step) = recovery.next(&s.wait(admin.statuses(recovery.nodes())).unwrap())? {
         let waits_for = s.wait(admin.perform(step)).unwrap();
@@ -82,7 +76,7 @@ fn append(s: &Scenario) -> Index {
 
 fn appended(s: &Scenario) -> tidelog::Appended {
     s.leader(P0);
-    let client = s.client_with(s.options(&running(s)));
+    let client = s.client_of(&running(s));
     let is_judged = s.run.borrow().checkers.believes_clients();
     if is_judged { s.wait(client.append(P0)) } else { s.wait(client.partition(P0).append("a")) }.unwrap()
 }
@@ -94,7 +88,7 @@ fn until_committed(s: &Scenario, nodes: &[u64], partition: PartitionId, index: u
 
 /// Gives the first partition these members, by way of learners.
 fn reconfigure(s: &Scenario, voters: &[u64], learners: &[u64]) {
-    let (client, limit) = (s.client_with(s.options(&running(s))), s.now() + PATIENCE);
+    let (client, limit) = (s.client_of(&running(s)), s.now() + PATIENCE);
     loop {
         let now = replica(s, s.leader(P0), P0).expect("it leads");
         let (has_voters, has_learners) = (numbers(&now.voters), numbers(&now.learners));
@@ -129,10 +123,31 @@ fn with_a_record_on_three(s: &Scenario) -> Index {
     index
 }
 
+/// Kills node 1 after the first record. All later records will be lost by [`recover_from_node_1`].
+fn leave_node_1_behind(s: &Scenario) {
+    with_a_record_on_three(s);
+    give_up_records(s);
+    s.kill(1);
+}
+
+/// Nodes 2 and 3 are lost, and node 1 continues alone.
+fn recover_from_node_1(s: &Scenario) {
+    [2, 3].into_iter().for_each(|node| s.kill(node));
+    s.start(1);
+    apply(s, [2, 3]).unwrap();
+}
+
+/// Does what `tidelog node adopt` does.
+fn adopt(s: &Scenario, node: u64, is_older: bool) {
+    let dir = std::path::Path::new("/data/node");
+    tidelog::internal::adoption::adopt(&mut s.world.node(node), dir, true, is_older).unwrap();
+    s.world.kill(node);
+}
+
 /// Waits until the map of each node that runs has the members of the first partition.
 fn until_mapped(s: &Scenario) {
     s.pass(secs(5));
-    let core = s.client_with(s.options(&running(s))).core();
+    let core = s.client_of(&running(s)).core();
     for node in running(s) {
         let members = s.wait(core.partitions_known_by(NodeId(node))).unwrap().remove(0).members;
         assert_eq!(members.voters.iter().map(|node| node.0).collect::<Vec<_>>(), voters(s, P0));
@@ -141,7 +156,7 @@ fn until_mapped(s: &Scenario) {
 
 /// The leader of the first partition loses power while it writes a record that no other node gets. Returns its index.
 fn tear_a_write(s: &Scenario, leader: u64) -> u64 {
-    let client = s.client_with(s.options(&[leader]));
+    let client = s.client_of(&[leader]);
     let index = s.wait(client.partition(P0).append("whole")).unwrap().index.0 + 1;
     until_committed(s, &running(s), P0, index - 1);
     s.pass(ms(20));
@@ -234,7 +249,7 @@ fn the_core_goes_on_with_the_nodes_that_are_left() {
         apply(s, lost.clone()).unwrap();
         let now = replica(s, s.leader(CORE), CORE).unwrap();
         assert_eq!(now.voters.len() + now.learners.len(), 2, "{now:?}");
-        let core = s.client_with(s.options(&running(s))).core();
+        let core = s.client_of(&running(s)).core();
         assert!(s.wait(core.put("a", "1")).unwrap() > 1 << 48, "versions are of a later era");
         assert!(plan(s).partitions.iter().all(PartitionPlan::is_healthy));
     });
@@ -292,7 +307,7 @@ fn the_other_survivor_keeps_its_log() {
         s.pass(secs(2));
         (3..=5).for_each(|node| s.kill(node));
         let mut recovery = accept(s, [3, 4, 5]).unwrap();
-        let admin = Admin::new(s.client_with(s.options(&[1, 2])).handle);
+        let admin = Admin::new(s.client_of(&[1, 2]).handle);
         while s.leading(P0).is_none() {
             let step = recovery.next(&s.wait(admin.statuses([1, 2])).unwrap()).unwrap();
             s.wait(admin.perform(step.expect("the partition has no leader"))).unwrap();
@@ -303,7 +318,7 @@ fn the_other_survivor_keeps_its_log() {
         assert_eq!(first_partition(s).unpromoted, Nodes::from([other]));
         apply(s, [3, 4, 5]).unwrap();
         assert_eq!(voters(s, P0), [1, 2]);
-        let added = s.run.borrow().cluster.replica(other, P0).map(|replica| replica.member().added.index);
+        let added = s.replica(other, P0).map(|replica| replica.member().added.index);
         assert_eq!(added, Some(Index::ZERO), "it is the replica that the partition was bootstrapped with");
         for node in [1, 2] {
             s.kill(node);
@@ -324,11 +339,11 @@ fn a_survivor_waits_for_the_recovery_until_it_is_released() {
         s.until(PATIENCE, "it has had no leader for long", || own().leaderless);
         let promise = own().generation.plus_eras(2);
         let prepare = ClientRequest::prepare_recovery(P0, NodeId(1), promise, NodeId(4));
-        s.wait(s.client_with(s.options(&[1])).request(prepare)).unwrap();
+        s.wait(s.client_of(&[1]).request(prepare)).unwrap();
         s.kill(1);
         s.start_all();
         s.pass(secs(8));
-        let after = s.wait(s.client_with(s.options(&[2, 3])).append(P0)).unwrap();
+        let after = s.wait(s.client_of(&[2, 3]).append(P0)).unwrap();
         assert!(after.position.generation < promise, "the others have not learned the promise");
         assert!(own().awaits_recovery && own().last < after.index, "{:?}", own());
         assert_eq!(wait(s, 1).kind, "recovery");
@@ -342,18 +357,14 @@ fn a_survivor_waits_for_the_recovery_until_it_is_released() {
 #[test]
 fn a_lost_session_is_not_taken_for_a_later_one() {
     scenario(|s| {
-        with_a_record_on_three(s);
-        give_up_records(s);
-        s.kill(1);
+        leave_node_1_behind(s);
         s.leader(P0);
         let client = s.client().partition(P0);
         let open = |key| s.wait(client.open_session(SessionKey(key))).unwrap();
         // Open the session after the indexes that the recovery will write.
         (0..10).for_each(|_| _ = s.wait(client.append("lost")).unwrap());
         let lost = open(0);
-        [2, 3].into_iter().for_each(|node| s.kill(node));
-        s.start(1);
-        apply(s, [2, 3]).unwrap();
+        recover_from_node_1(s);
 
         let later = (1..).map(open).find(|later| later.in_log() >= lost).unwrap();
         assert_eq!(later.in_log(), lost, "it was opened at the same index");
@@ -395,9 +406,7 @@ fn a_recovery_passes_the_era_of_a_move_that_its_survivor_has_missed() {
         s.kill(3);
         s.stop(1);
         s.world.put_copy(1, &s.world.disk_image(1));
-        let dir = std::path::Path::new("/data/node");
-        tidelog::internal::adoption::adopt(&mut s.world.node(1), dir, true, false).unwrap();
-        s.world.kill(1);
+        adopt(s, 1, false);
         give_up_records(s);
         s.start(1);
         let moved = s.wait(s.client().core().put("a", "lost")).unwrap();
@@ -405,7 +414,7 @@ fn a_recovery_passes_the_era_of_a_move_that_its_survivor_has_missed() {
         [1, 2].into_iter().for_each(|node| s.kill(node));
         s.start(3);
         apply(s, [1, 2]).unwrap();
-        assert!(s.wait(s.client_with(s.options(&[3])).core().put("a", "new")).unwrap() > moved);
+        assert!(s.wait(s.client_of(&[3]).core().put("a", "new")).unwrap() > moved);
     });
 }
 
@@ -427,9 +436,7 @@ fn a_restored_cluster_begins_a_new_era() {
 
         for (node, backup) in &backups {
             s.world.put_back(*node, backup);
-            let dir = std::path::Path::new("/data/node");
-            tidelog::internal::adoption::adopt(&mut s.world.node(*node), dir, true, true).unwrap();
-            s.world.kill(*node);
+            adopt(s, *node, true);
             // The checkers cannot follow a disk that goes back.
             s.run.borrow_mut().checkers.alone(*node);
         }
@@ -452,7 +459,6 @@ fn a_restored_cluster_begins_a_new_era() {
 /// Regression: both restores gave out the same id, so the handle of a lost log appended to another log.
 #[test]
 fn two_restores_of_one_copy_give_out_different_ids() {
-    use tidelog_net::client::LogOptions;
     scenario(|s| {
         let cluster = s.client().handle.cluster();
         s.nodes().into_iter().for_each(|node| s.stop(node));
@@ -461,9 +467,7 @@ fn two_restores_of_one_copy_give_out_different_ids() {
             running(s).into_iter().for_each(|node| s.stop(node));
             for (node, copy) in &copies {
                 s.world.put_back(*node, copy);
-                let dir = std::path::Path::new("/data/node");
-                tidelog::internal::adoption::adopt(&mut s.world.node(*node), dir, true, true).unwrap();
-                s.world.kill(*node);
+                adopt(s, *node, true);
                 s.run.borrow_mut().checkers.alone(*node);
             }
             s.start_all();
@@ -479,19 +483,14 @@ fn two_restores_of_one_copy_give_out_different_ids() {
 /// Regression: the tail reported nothing until the new log had passed its position.
 #[test]
 fn a_tail_that_is_ahead_of_the_recovered_log_is_told() {
-    use tidelog_net::client::{Start, TailError, TailEvent};
     scenario(|s| {
-        with_a_record_on_three(s);
-        give_up_records(s);
-        s.kill(1);
+        leave_node_1_behind(s);
         s.leader(P0);
         let client = s.client().partition(P0);
         (0..10).for_each(|_| _ = s.wait(client.append("lost")).unwrap());
         let mut tail = client.tail(Start::First);
         while matches!(s.wait(tail.next()).unwrap().unwrap(), TailEvent::Record(_)) {}
-        [2, 3].into_iter().for_each(|node| s.kill(node));
-        s.start(1);
-        apply(s, [2, 3]).unwrap();
+        recover_from_node_1(s);
         let first = appended(s).offsets.start;
         assert_eq!(s.wait_within(secs(10), tail.next()), Some(Err(TailError::Diverged { next: first })));
         assert!(matches!(s.wait(tail.next()), Some(Ok(TailEvent::Record(record))) if record.offset == first));
@@ -501,11 +500,8 @@ fn a_tail_that_is_ahead_of_the_recovered_log_is_told() {
 /// Regression: both tails skipped the new records below their offset, and said that they had caught up.
 #[test]
 fn a_tail_from_a_lost_offset_is_told_before_and_after_the_recovery() {
-    use tidelog_net::client::TailError;
     scenario(|s| {
-        with_a_record_on_three(s);
-        give_up_records(s);
-        s.kill(1);
+        leave_node_1_behind(s);
         let saved = appended(s).offsets;
         [2, 3].into_iter().for_each(|node| s.kill(node));
         s.start(1);
@@ -528,15 +524,11 @@ fn a_tail_from_a_lost_offset_is_told_before_and_after_the_recovery() {
 #[test]
 fn a_place_from_before_a_recovery_neither_reads_nor_trims_later_records() {
     scenario(|s| {
-        with_a_record_on_three(s);
-        give_up_records(s);
-        s.kill(1);
+        leave_node_1_behind(s);
         s.leader(P0);
         let partition = s.client().partition(P0);
         let checkpoint = s.wait(partition.append(tidelog::Batch::from_iter(["lost"; 3]))).unwrap().end();
-        [2, 3].into_iter().for_each(|node| s.kill(node));
-        s.start(1);
-        apply(s, [2, 3]).unwrap();
+        recover_from_node_1(s);
         let new = s.wait(partition.append(tidelog::Batch::from_iter(["new"; 3]))).unwrap().offsets;
         assert_eq!(new.end, checkpoint.offset);
 
@@ -578,7 +570,7 @@ fn a_recovered_partition_does_not_apply_a_retention_that_was_ended() {
 #[test]
 fn a_retention_whose_end_is_lost_everywhere_waits_for_the_operator() {
     scenario(|s| {
-        let cluster = || s.client_with(s.options(&running(s))).handle.cluster();
+        let cluster = || s.client_of(&running(s)).handle.cluster();
         let log =
             s.wait(cluster().create_log("kept", LogOptions::until_trimmed().retention_age(secs(8)))).unwrap();
         let (client, id) = (s.client(), log.partition(0).id());
@@ -613,9 +605,7 @@ fn retention_goes_on_after_a_move_and_is_suspended_at_once_after_the_adoption_of
             (1..=3).for_each(|node| s.stop(node));
             for node in 1..=3 {
                 s.world.put_copy(node, &s.world.disk_image(node));
-                let dir = std::path::Path::new("/data/node");
-                tidelog::internal::adoption::adopt(&mut s.world.node(node), dir, true, is_older).unwrap();
-                s.world.kill(node);
+                adopt(s, node, is_older);
             }
             s.start_all();
             s.pass(secs(15));
@@ -646,7 +636,7 @@ fn an_orphan_gets_its_name_back_and_is_a_log_like_any_other() {
         s.pass(secs(5));
         apply(s, [1]).unwrap();
 
-        let operator = s.client_with(s.options(&running(s))).handle;
+        let operator = s.client_of(&running(s)).handle;
         let (cluster, admin, orphans) = (operator.cluster(), Admin::new(operator.clone()), plan(s).orphans);
         assert!(matches!(s.wait(cluster.open_log("orders")), Err(Error::NoSuchLog { .. })));
         assert!(s.wait(admin.name_orphans("default", 0, &orphans)).is_err(), "another log has this name");

@@ -2,7 +2,7 @@
 
 use super::*;
 use tidelog_net::Target;
-use tidelog_net::client::{Index, Level};
+use tidelog_net::client::Level;
 
 /// Runs a story in which a follower has just been removed from the partition, with the node and its last record.
 fn after_a_removal(story: impl Fn(&Scenario, u64, Index)) {
@@ -16,7 +16,7 @@ fn after_a_removal(story: impl Fn(&Scenario, u64, Index)) {
         let removed = s.others(s.leader(P0))[0];
         s.set_members(&s.others(removed), &[removed]);
         s.set_members(&s.others(removed), &[]);
-        s.until(PATIENCE, "the replica ends", || !s.has_replica(removed));
+        s.until(PATIENCE, "the replica ends", || !s.has_replica(removed, P0));
         s.pass(secs(1));
         story(s, removed, last);
     });
@@ -24,17 +24,11 @@ fn after_a_removal(story: impl Fn(&Scenario, u64, Index)) {
 
 impl Scenario {
     fn set_members(&self, voters: &[u64], learners: &[u64]) {
-        let leader = self.leader(P0);
-        let expect =
-            self.run.borrow().cluster.replica(leader, P0).expect("it leads").log().configured_at().index;
+        let expect = self.configuration(P0);
         let ids = |nodes: &[u64]| Vec::from_iter(nodes.iter().copied().map(NodeId));
         let request = ClientRequest::change_members(P0, expect, ids(voters), ids(learners));
         self.wait(self.client().request(request.forced())).unwrap();
         self.pass(secs(1));
-    }
-
-    fn has_replica(&self, node: u64) -> bool {
-        self.run.borrow().cluster.replica(node, P0).is_some()
     }
 
     /// The last entry of the partition on a node's disk.
@@ -62,7 +56,7 @@ fn the_log_of_a_removed_replica_is_kept_and_serves_nobody_until_its_time_is_over
         for restart in [Scenario::crash, Scenario::stop] {
             restart(s, removed);
             s.start(removed);
-            s.throughout(secs(10), "the node has no replica", || !s.has_replica(removed));
+            s.throughout(secs(10), "the node has no replica", || !s.has_replica(removed, P0));
             assert!(s.last_on_disk(removed) >= last);
             let read = s.client().read(P0, Offset::ZERO, Level::Local, Target::Node(NodeId(removed)));
             assert!(matches!(s.wait(read), Err(Error::Refused(RequestError::NoSuchPartition(_)))));

@@ -23,8 +23,7 @@ fn leave_behind(s: &Scenario, partitions: &[PartitionId]) {
     for &partition in partitions {
         s.leader(partition);
         let first = s.wait(client.append(partition)).unwrap().position.index;
-        let low_water =
-            |node| s.run.borrow().cluster.replica(node, partition).expect("it runs").marks().low_water;
+        let low_water = |node| s.replica(node, partition).expect("it runs").marks().low_water;
         while low_water(1).min(low_water(2)) <= first.next() {
             s.wait(client.append_with(partition, AppendOptions::new(), &"x".repeat(2000))).unwrap();
         }
@@ -69,23 +68,21 @@ fn a_follower_gives_the_snapshot_that_the_leader_lacks() {
 
 #[test]
 fn partitions_that_always_want_a_snapshot_let_another_one_take_its_own() {
-    scenario_with(
-        |profile| (profile.partitions, profile.machines) = (3, true),
-        |s| {
-            let snapshot = |partition| ClientRequest::snapshot(partition, Target::Node(NodeId(1)));
-            s.world.slow_disk(1, 30);
-            let loads = [P0, P0, ALL[1], ALL[1]].map(|partition| {
-                s.client().repeat(ms(1), async move |client: &Client| {
-                    client.append(partition).await?;
-                    client.request(snapshot(partition)).await
-                })
-            });
-            let client = s.client();
-            s.wait(client.append(LAST)).unwrap();
-            s.progress(&loads[0], 3);
-            let before = loads[0].successes();
-            s.wait(client.request(snapshot(LAST))).unwrap();
-            assert!(loads[0].successes() <= before + 2);
-        },
-    );
+    let shape = |profile: &mut Profile| (profile.partitions, profile.machines) = (3, true);
+    scenario_with(shape, |s| {
+        let snapshot = |partition| ClientRequest::snapshot(partition, Target::Node(NodeId(1)));
+        s.world.slow_disk(1, 30);
+        let loads = [P0, P0, ALL[1], ALL[1]].map(|partition| {
+            s.client().repeat(ms(1), async move |client: &Client| {
+                client.append(partition).await?;
+                client.request(snapshot(partition)).await
+            })
+        });
+        let client = s.client();
+        s.wait(client.append(LAST)).unwrap();
+        s.progress(&loads[0], 3);
+        let before = loads[0].successes();
+        s.wait(client.request(snapshot(LAST))).unwrap();
+        assert!(loads[0].successes() <= before + 2);
+    });
 }

@@ -24,16 +24,13 @@ impl Scenario {
 
 #[test]
 fn a_one_way_cut_is_named_at_both_ends() {
-    scenario_with(
-        |profile| profile.use_shards(2),
-        |s| {
-            s.world.partition_one_way(1, 2);
-            s.pass(secs(8));
-            assert_eq!(s.symptoms(), [(1, PeerUnreachable, 2), (2, PeerUnreachable, 1)]);
-            s.heal();
-            s.recover_from_symptoms();
-        },
-    );
+    scenario_with(two_shards, |s| {
+        s.world.partition_one_way(1, 2);
+        s.pass(secs(8));
+        assert_eq!(s.symptoms(), [(1, PeerUnreachable, 2), (2, PeerUnreachable, 1)]);
+        s.heal();
+        s.recover_from_symptoms();
+    });
 }
 
 #[test]
@@ -84,23 +81,20 @@ fn a_slow_disk_is_named_although_it_never_stalls() {
 
 #[test]
 fn partitions_are_counted_as_under_replicated_and_then_as_leaderless() {
-    scenario_with(
-        |profile| profile.use_shards(2),
-        |s| {
-            let counts = |nodes: &[u64]| {
-                s.pass(secs(10));
-                let all = nodes.iter().flat_map(|node| s.status(*node).reports).map(|report| report.replicas);
-                all.fold((0, 0), |(weak, leaderless), it| {
-                    (weak + it.under_replicated, leaderless + it.leaderless)
-                })
-            };
-            let partitions = s.status(1).partitions.len() as u64;
-            s.kill(3);
-            assert_eq!(counts(&[1, 2]), (partitions, 0));
-            s.kill(2);
-            assert_eq!(counts(&[1]), (0, partitions));
-            [2, 3].into_iter().for_each(|node| s.start(node));
-            assert_eq!(counts(&[1, 2, 3]), (0, 0));
-        },
-    );
+    scenario_with(two_shards, |s| {
+        let counts = |nodes: &[u64]| {
+            s.pass(secs(10));
+            let all = nodes.iter().flat_map(|node| s.status(*node).reports).map(|report| report.replicas);
+            all.fold((0, 0), |(weak, leaderless), it| {
+                (weak + it.under_replicated, leaderless + it.leaderless)
+            })
+        };
+        let partitions = s.status(1).partitions.len() as u64;
+        s.kill(3);
+        assert_eq!(counts(&[1, 2]), (partitions, 0));
+        s.kill(2);
+        assert_eq!(counts(&[1]), (0, partitions));
+        [2, 3].into_iter().for_each(|node| s.start(node));
+        assert_eq!(counts(&[1, 2, 3]), (0, 0));
+    });
 }

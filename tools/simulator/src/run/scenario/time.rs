@@ -10,8 +10,8 @@ const YEAR: i64 = 365 * 24 * 60 * MINUTE;
 
 /// Runs a story on a single node, and on three nodes of two shards.
 fn on_one_and_three(story: impl Fn(&Scenario)) {
-    scenario_with(|profile| (profile.nodes, profile.replication) = (vec![1], 1), &story);
-    scenario_with(|profile| profile.use_shards(2), &story);
+    scenario_with(single_node, &story);
+    scenario_with(two_shards, &story);
 }
 
 impl Scenario {
@@ -114,14 +114,11 @@ fn a_small_step_is_slewed_while_a_node_runs_and_adopted_at_its_start() {
 /// The newest timestamp of an idle log says nothing about the length of a downtime.
 #[test]
 fn a_log_that_was_idle_for_longer_than_the_bound_restarts_without_an_operator() {
-    scenario_with(
-        |profile| (profile.nodes, profile.replication) = (vec![1], 1),
-        |s| {
-            s.pass(TIME_STEP_MAX + secs(60));
-            s.restart_all(|| ());
-            assert_eq!((s.lead_s(), s.waiting_for_time()), (0, vec![]));
-        },
-    );
+    scenario_with(single_node, |s| {
+        s.pass(TIME_STEP_MAX + secs(60));
+        s.restart_all(|| ());
+        assert_eq!((s.lead_s(), s.waiting_for_time()), (0, vec![]));
+    });
 }
 
 #[test]

@@ -1,14 +1,6 @@
 //! Leaderships that move on request, before a node stops, and to spread over the nodes.
 
 use super::*;
-use tidelog_net::client::Appended;
-
-/// A client appends one record after the other.
-fn appending(s: &Scenario) -> Load<Result<Appended, Error>> {
-    let load = s.client().repeat(Duration::ZERO, async |client| client.append(P0).await);
-    s.progress(&load, 20);
-    load
-}
 
 /// No append failed or was left unknown: the client repeats by itself what was refused as busy.
 #[track_caller]
@@ -33,24 +25,21 @@ fn make_leader_of_all(s: &Scenario, node: u64) {
 
 #[test]
 fn a_leadership_moves_on_request() {
-    scenario_with(
-        |profile| profile.partitions = 3,
-        |s| {
-            let (target, before) = (s.others(s.leader(P0))[0], s.generation(P0));
-            let load = appending(s);
-            assert_eq!(s.make_leader(target, P0), before + 1, "there was one election");
-            assert_all_acknowledged(s, load);
-            assert_eq!(s.leader(P0), target);
-            assert_eq!(s.make_leader(target, P0), before + 1, "a second request finds it done");
+    scenario_with(of_partitions(3), |s| {
+        let (target, before) = (s.others(s.leader(P0))[0], s.generation(P0));
+        let load = s.appending(Duration::ZERO);
+        assert_eq!(s.make_leader(target, P0), before + 1, "there was one election");
+        assert_all_acknowledged(s, load);
+        assert_eq!(s.leader(P0), target);
+        assert_eq!(s.make_leader(target, P0), before + 1, "a second request finds it done");
 
-            make_leader_of_all(s, target);
-            assert!(s.partitions().into_iter().all(|partition| s.leader(partition) == target));
+        make_leader_of_all(s, target);
+        assert!(s.partitions().into_iter().all(|partition| s.leader(partition) == target));
 
-            let (reason, why) = refusal(s, 9);
-            assert_eq!(reason, TransferReason::NoVoter);
-            assert!(why.contains("node 9 is no voter of the partition"), "{why}");
-        },
-    );
+        let (reason, why) = refusal(s, 9);
+        assert_eq!(reason, TransferReason::NoVoter);
+        assert!(why.contains("node 9 is no voter of the partition"), "{why}");
+    });
 }
 
 /// `tidelog leader transfer` asks again after such a refusal.
@@ -71,21 +60,18 @@ fn a_transfer_to_a_node_that_is_down_is_refused_until_it_is_back() {
 /// A node that leads everything stops. Each partition gets another leader in one step.
 #[test]
 fn a_node_that_stops_hands_over_first() {
-    scenario_with(
-        |profile| profile.partitions = 4,
-        |s| {
-            make_leader_of_all(s, 1);
-            let generations = || s.partitions().into_iter().map(|p| s.generation(p)).collect::<Vec<_>>();
-            let transfers = || s.run.borrow().checkers.transfers();
-            let load = appending(s);
-            let (before, transfers_before, stopped) = (generations(), transfers(), s.now());
-            s.stop(1);
-            assert!(transfers() >= transfers_before + 5, "it asked a successor of each partition to stand");
-            assert_eq!(generations(), before.iter().map(|before| before + 1).collect::<Vec<_>>());
-            assert!(s.now() - stopped < s.run.borrow().profile.election_timeout, "no election timed out");
-            assert_all_acknowledged(s, load);
-        },
-    );
+    scenario_with(of_partitions(4), |s| {
+        make_leader_of_all(s, 1);
+        let generations = || s.partitions().into_iter().map(|p| s.generation(p)).collect::<Vec<_>>();
+        let transfers = || s.run.borrow().checkers.transfers();
+        let load = s.appending(Duration::ZERO);
+        let (before, transfers_before, stopped) = (generations(), transfers(), s.now());
+        s.stop(1);
+        assert!(transfers() >= transfers_before + 5, "it asked a successor of each partition to stand");
+        assert_eq!(generations(), before.iter().map(|before| before + 1).collect::<Vec<_>>());
+        assert!(s.now() - stopped < s.run.borrow().profile.election_timeout, "no election timed out");
+        assert_all_acknowledged(s, load);
+    });
 }
 
 /// Leaderships spread when none has changed for two election time-outs.
