@@ -228,43 +228,9 @@ impl Run {
             None if commits < COMMITS_MIN || recoveries < RECOVERIES_MIN => Outcome::Thin,
             None => Outcome::Ok,
         };
-        let mut faults: BTreeMap<String, u64> =
-            self.world.fault_counts().into_iter().map(|(name, count)| (name.to_owned(), count)).collect();
-        faults.extend(self.dealt.iter().map(|(name, count)| ((*name).to_owned(), *count)));
-        let embedded = self.cluster.embedded();
-        for (name, count) in [
-            ("embedder: answers", embedded.answers),
-            ("embedder: answers of a queue", embedded.queued),
-            ("embedder: askers dropped", embedded.dropped),
-            ("embedder: reads", embedded.reads),
-            ("embedder: state machines waited for", embedded.barriers),
-            ("embedder: records of tails", embedded.tailed),
-            ("embedder: cursors", embedded.cursors),
-        ] {
-            faults.insert(name.to_owned(), count);
-        }
+        let (embedded, clients) = (self.cluster.embedded(), self.checkers.history.outcomes);
         let several = self.profile.nodes.iter().filter(|node| self.profile.shards_of(**node) > 1).count();
-        faults.insert("shards: a node with several".to_owned(), several as u64);
-        faults.insert("retention: a later log start".to_owned(), self.checkers.later_starts());
-        faults.insert("retention: a log begins behind a base".to_owned(), self.checkers.based());
-        faults
-            .insert("retention: a log begins behind a peer's snapshot".to_owned(), self.checkers.installed());
-        faults.insert("retention: a base makes a log whole".to_owned(), self.checkers.made_whole());
-        faults.insert("members: changes committed".to_owned(), self.checkers.changes());
-        faults.insert("core: moves of partitions".to_owned(), self.checkers.maps.moves());
-        let by_operators = self.checkers.maps.moves_by_operators();
-        faults.insert("core: moves that operators ask for".to_owned(), by_operators);
-        faults.insert("core: leases granted".to_owned(), self.checkers.holders.grants);
-        faults.insert("core: leases of another client before".to_owned(), self.checkers.holders.successions);
-        faults.insert("core: operations on keys".to_owned(), self.checkers.keys.operations() as u64);
-        faults.insert("core: versions that watches covered".to_owned(), self.checkers.watches.covered);
-        faults.insert("transfers: a voter is asked to stand".to_owned(), self.checkers.transfers());
-        faults.insert(
-            "shard heartbeats: a follower hears its leader by them".to_owned(),
-            self.checkers.slept(),
-        );
-        faults.insert("late answers to a leader".to_owned(), self.cluster.late_answers());
-        faults.insert("calm: a disk stalls".to_owned(), self.stalls_outlived);
+        let (truncated, healed) = self.checkers.decided();
         let refusals = [
             "session: expired",
             "session: sequence of another payload",
@@ -272,23 +238,46 @@ impl Run {
             "append: another end than expected",
             "append: token too old",
         ];
-        for (name, count) in refusals.into_iter().zip(self.workload.refusals()) {
-            faults.insert(name.to_owned(), count);
-        }
-        faults.extend(self.workload.deeds().map(|(name, count)| (name.to_owned(), count)));
-        faults.insert("session: used first after a lull".to_owned(), self.workload.used_after_lulls());
-        let counts =
-            self.outlived.counts().into_iter().chain(self.segments.counts()).chain(self.ambush.counts());
-        faults.extend(counts.map(|(name, count)| (name.to_owned(), count)));
-        let (truncated, healed) = self.checkers.decided();
-        faults.insert("deciding: a log truncated by denials".to_owned(), truncated);
-        faults.insert("deciding: entries came back".to_owned(), healed);
-        let clients = self.checkers.history.outcomes;
-        faults.insert("results: told".to_owned(), clients.results);
+        let mut faults = self.world.fault_counts();
+        faults.extend(&self.dealt);
+        faults.extend([
+            ("embedder: answers", embedded.answers),
+            ("embedder: answers of a queue", embedded.queued),
+            ("embedder: askers dropped", embedded.dropped),
+            ("embedder: reads", embedded.reads),
+            ("embedder: state machines waited for", embedded.barriers),
+            ("embedder: records of tails", embedded.tailed),
+            ("embedder: cursors", embedded.cursors),
+            ("shards: a node with several", several as u64),
+            ("retention: a later log start", self.checkers.later_starts()),
+            ("retention: a log begins behind a base", self.checkers.based()),
+            ("retention: a log begins behind a peer's snapshot", self.checkers.installed()),
+            ("retention: a base makes a log whole", self.checkers.made_whole()),
+            ("members: changes committed", self.checkers.changes()),
+            ("core: moves of partitions", self.checkers.maps.moves()),
+            ("core: moves that operators ask for", self.checkers.maps.moves_by_operators()),
+            ("core: leases granted", self.checkers.holders.grants),
+            ("core: leases of another client before", self.checkers.holders.successions),
+            ("core: operations on keys", self.checkers.keys.operations() as u64),
+            ("core: versions that watches covered", self.checkers.watches.covered),
+            ("transfers: a voter is asked to stand", self.checkers.transfers()),
+            ("shard heartbeats: a follower hears its leader by them", self.checkers.slept()),
+            ("late answers to a leader", self.cluster.late_answers()),
+            ("calm: a disk stalls", self.stalls_outlived),
+            ("session: used first after a lull", self.workload.used_after_lulls()),
+            ("deciding: a log truncated by denials", truncated),
+            ("deciding: entries came back", healed),
+            ("results: told", clients.results),
+            ("results: missing", clients.without_result),
+        ]);
+        faults.extend(refusals.into_iter().zip(self.workload.refusals()));
+        faults.extend(self.workload.deeds());
+        faults.extend(
+            self.outlived.counts().into_iter().chain(self.segments.counts()).chain(self.ambush.counts()),
+        );
         for (name, count) in self.cluster.nodes.values().flat_map(|node| node.journal.counts()) {
-            *faults.entry(name.to_owned()).or_default() += count;
+            *faults.entry(name).or_default() += count;
         }
-        faults.insert("results: missing".to_owned(), clients.without_result);
         SeedReport {
             seed: options.seed,
             outcome,
@@ -305,7 +294,7 @@ impl Run {
             unknown: clients.unknown,
             refused: clients.refused,
             reads: clients.reads,
-            faults,
+            faults: faults.into_iter().map(|(name, count)| (name.to_owned(), count)).collect(),
             marks: take_marks(),
             failure,
         }
