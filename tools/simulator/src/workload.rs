@@ -192,50 +192,38 @@ impl Workload {
         self.clients.values_mut().for_each(Client::rest_if_appender);
     }
 
+    /// Gives an operator's request to the first client.
+    fn operate(&mut self, request: impl FnOnce(&mut Client)) {
+        if let Some((id, client)) = self.clients.iter_mut().next() {
+            request(client);
+            self.world.wake(*id);
+        }
+    }
+
     /// Makes a client request a membership change.
     pub(crate) fn change_members(&mut self, partition: u64, expect: u64, voters: &[u64], learners: &[u64]) {
-        if let Some((id, client)) = self
-            .clients
-            .first_key_value()
-            .map(|(id, _)| *id)
-            .and_then(|id| Some((id, self.clients.get_mut(&id)?)))
-        {
-            client.change_members(partition, expect, voters, learners);
-            self.world.wake(id);
-        }
+        self.operate(|client| client.change_members(partition, expect, voters, learners));
     }
 
     /// A client asks a node for a later feature level.
     #[cfg(test)]
     pub(crate) fn raise(&mut self, node: u64) {
-        if let Some((id, client)) = self.clients.iter_mut().next() {
-            client.raise(node);
-            self.world.wake(*id);
-        }
+        self.operate(|client| client.raise(node));
     }
 
     /// A client sends a command to the consistent core.
     pub(crate) fn command_core(&mut self, command: &tidelog_metadata::Command) {
-        if let Some((id, client)) = self.clients.iter_mut().next() {
-            client.command_core(command);
-            self.world.wake(*id);
-        }
+        self.operate(|client| client.command_core(command));
     }
 
     /// A client says that the majority of a partition is lost, and asks for a step of its recovery.
     pub(crate) fn recover(&mut self, step: tidelog_net::ClientRequest) {
-        if let Some((id, client)) = self.clients.iter_mut().next() {
-            client.recover(step);
-            self.world.wake(*id);
-        }
+        self.operate(|client| client.recover(step));
     }
 
     /// A client asks the core to admit a node; with `replace`, in place of a lost data directory.
     pub(crate) fn admit(&mut self, node: u64, address: SocketAddr, replace: bool) {
-        if let Some((id, client)) = self.clients.iter_mut().next() {
-            client.admit(node, address, replace);
-            self.world.wake(*id);
-        }
+        self.operate(|client| client.admit(node, address, replace));
     }
 
     /// Whether a membership request is pending.
