@@ -9,7 +9,6 @@ use serde_json::json;
 use std::time::Duration;
 use tidelog_bench::clock;
 use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
-use tidelog_net::Client;
 use tidelog_tls::Credentials;
 use tidelog_types::{NodeId, Principal};
 
@@ -306,7 +305,7 @@ impl ChangeArgs {
     /// Makes a change, and waits until every member enforces it. `result` follows the client's name in the last line.
     fn apply(&self, result: &str, change: AccountChange) -> Result<Exit, Failure> {
         let ChangeArgs { name, wait, common: ListArgs { cluster, output } } = self;
-        let client = Client::connect(cluster.options()?).map_err(Failure::failed)?;
+        let client = cluster.connect()?;
         let version =
             client.consistent_core().change_account(name, change).wait().map_err(Failure::failed)?;
         let until = clock::now().after(*wait);

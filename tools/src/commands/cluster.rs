@@ -70,7 +70,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Raise(args) => args,
         Command::AcceptTime(args) => return time::run(&args),
     };
-    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
+    let client = args.cluster.connect()?;
     let until = clock::now().after(args.timeout);
     loop {
         let nodes = all_nodes(&client, &args.cluster)?;

@@ -1,7 +1,7 @@
 //! `tidelog init`: creates the data directory of a node.
 
 use crate::failure::{Exit, Failure};
-use crate::output::{Output, OutputArgs, Printer};
+use crate::output::OutputArgs;
 use serde::Serialize;
 use std::path::PathBuf;
 use tidelog::config::Config;
@@ -34,11 +34,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     tidelog::init(&config).map_err(Failure::failed)?;
     let (node, cluster) = (config.node.id.get(), &config.cluster.name);
     let data_dir = &config.node.data_dir.to_string_lossy();
-    let mut out = Printer::new();
-    match args.output.output {
-        Output::Json => out.object(&InitOutput { node, cluster, data_dir })?,
-        Output::Text => out.line(format!("created {data_dir} for node {node} of cluster {cluster:?}"))?,
-    }
-    out.flush()?;
+    let text = format!("created {data_dir} for node {node} of cluster {cluster:?}");
+    args.output.print(&InitOutput { node, cluster, data_dir }, text)?;
     Ok(Exit::Done)
 }

@@ -83,7 +83,7 @@ struct TransferLine {
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Transfer(args) = command;
-    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
+    let client = args.cluster.connect()?;
     // Each partition comes with whether it may have a known leader.
     let mut partitions = match args.partition {
         Some(partition) if !args.dry_run => vec![(args.log.id(&client, partition)?, true)],

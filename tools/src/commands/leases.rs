@@ -340,17 +340,11 @@ fn print_refusal(granted: &Result<Result<Fence, ResourceHeld>, Error>) -> std::i
 
 /// Prints the lease.
 fn tell(args: &GrantArgs, Fence { resource, token }: Fence, left: Duration) -> std::io::Result<()> {
-    let mut out = Printer::new();
     let fence = format!("{}:{token}", args.resource);
-    match args.output.output {
-        Output::Json => {
-            let expires_in_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-            let (lease, resource) = (token, resource.to_string());
-            out.object(&GrantLine { outcome: "granted", lease, token, fence, resource, expires_in_ms })?;
-        }
-        Output::Text => out.line(format!("lease {token}: append with --fence {fence}"))?,
-    }
-    out.flush()
+    let text = format!("lease {token}: append with --fence {fence}");
+    let expires_in_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+    let (lease, resource) = (token, resource.to_string());
+    args.output.print(&GrantLine { outcome: "granted", lease, token, fence, resource, expires_in_ms }, text)
 }
 
 fn keep(args: &KeepArgs) -> Result<Exit, Failure> {

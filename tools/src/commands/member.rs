@@ -216,7 +216,7 @@ pub(crate) struct MembersClient<'a> {
 
 impl MembersClient<'_> {
     pub(crate) fn connect(args: &ClusterArgs) -> Result<MembersClient<'_>, Failure> {
-        let client = Client::connect(args.options()?).map_err(Failure::failed)?;
+        let client = args.connect()?;
         Ok(MembersClient { client, args, leaders: RefCell::default() })
     }
 
@@ -389,7 +389,6 @@ fn reach(
     wanted: impl Fn(&MembersView) -> Members,
 ) -> Result<Exit, Failure> {
     let until = clock::now().after(how.timeout);
-    let mut out = Printer::new();
     for &partition in partitions {
         let mut why = "no node that answers leads it".to_owned();
         let mut wait = None;
@@ -433,11 +432,8 @@ fn reach(
                     break;
                 }
                 (Some(view), Some(Some(next))) if how.dry_run => {
-                    match how.output.output {
-                        Output::Json => out.object(&DryRunOutput { view: &view, next: &next })?,
-                        Output::Text => out.line(format!("{}\n  next: {}", view.text(), next.text()))?,
-                    }
-                    out.flush()?;
+                    let text = format!("{}\n  next: {}", view.text(), next.text());
+                    how.output.print(&DryRunOutput { view: &view, next: &next }, text)?;
                     break;
                 }
                 (Some(view), Some(Some(next))) => {

@@ -55,6 +55,11 @@ impl ClusterArgs {
         self.cluster.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
     }
 
+    /// Starts a client with the default time-outs.
+    pub(crate) fn connect(&self) -> Result<Client, Failure> {
+        Client::connect(self.options()?).map_err(Failure::failed)
+    }
+
     /// The settings of a client of this cluster.
     pub(crate) fn options(&self) -> Result<ClientOptions, Failure> {
         let name = self.cluster_name.clone().unwrap_or_default();
@@ -64,7 +69,7 @@ impl ClusterArgs {
 
 /// The consistent core of a cluster.
 fn consistent_core(args: &ClusterArgs) -> Result<ConsistentCore, Failure> {
-    Ok(Client::connect(args.options()?).map_err(Failure::failed)?.consistent_core())
+    Ok(args.connect()?.consistent_core())
 }
 
 /// The partition of the records, and their framing in a byte stream.

@@ -170,14 +170,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
     let adoption = adopt(&mut *io, dir, !args.dry_run, args.lift_bar).map_err(Failure::failed)?;
     let line = line_of(dir.display().to_string(), &adoption);
-    let mut out = Printer::new();
-    match args.output.output {
-        Output::Json => out.object(&line)?,
-        Output::Text => {
-            out.line(describe(&line, adoption.identity.bootstrapped.as_ref().map(|it| it.cluster)))?
-        }
-    }
-    out.flush()?;
+    let text = describe(&line, adoption.identity.bootstrapped.as_ref().map(|it| it.cluster));
+    args.output.print(&line, text)?;
     Ok(Exit::Done)
 }
 

@@ -2,11 +2,10 @@
 
 use super::ClusterArgs;
 use crate::failure::{Exit, Failure};
-use crate::output::{Output, OutputArgs, Printer};
+use crate::output::OutputArgs;
 use crate::roll_call::nodes_of;
 use serde::Serialize;
 use tidelog::NodeStatus;
-use tidelog_net::Client;
 use tidelog_types::{Index, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:
@@ -34,7 +33,7 @@ struct SkipOutput {
 }
 
 pub(crate) fn run(Args { entry, cluster, output }: &Args) -> Result<Exit, Failure> {
-    let client = Client::connect(cluster.options()?).map_err(Failure::failed)?;
+    let client = cluster.connect()?;
     let is_past = |node: &&NodeStatus| {
         let core = node.partitions.iter().find(|replica| replica.partition == PartitionId::CORE);
         core.is_some_and(|core| core.applied >= Some(Index(*entry)))
@@ -47,11 +46,7 @@ pub(crate) fn run(Args { entry, cluster, output }: &Args) -> Result<Exit, Failur
         .advise("nodes that have failed there fetch its state by themselves: see `tidelog status`"));
     }
     client.consistent_core().skip_entry(Index(*entry)).wait().map_err(Failure::failed)?;
-    let mut out = Printer::new();
-    match output.output {
-        Output::Json => out.object(&SkipOutput { outcome: "skipped", entry: *entry })?,
-        Output::Text => out.line(format!("the consistent core goes on without entry {entry}"))?,
-    }
-    out.flush()?;
+    let text = format!("the consistent core goes on without entry {entry}");
+    output.print(&SkipOutput { outcome: "skipped", entry: *entry }, text)?;
     Ok(Exit::Done)
 }

@@ -10,7 +10,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 use tidelog::internal::request::{AdminReply, Reply};
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientRequest, Completed, Error, RequestQueue, Target};
+use tidelog_net::{ClientRequest, Completed, Error, RequestQueue, Target};
 use tidelog_types::{Address, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:
@@ -68,8 +68,7 @@ const TOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Take(args) = command;
-    let options = args.cluster.options()?;
-    let client = Client::connect(options).map_err(Failure::failed)?;
+    let client = args.cluster.connect()?;
     let partition = args.log.id(&client, args.partition)?;
     let mut queue = client.raw_queue();
     let mut asked: Vec<AskedNode> = args.cluster.cluster.iter().cloned().map(AskedNode::new).collect();

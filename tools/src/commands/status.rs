@@ -8,7 +8,6 @@ use crate::roll_call::{self, ClusterName, NodeLine};
 use std::collections::BTreeMap;
 use tidelog::internal::space::about;
 use tidelog::{FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, SnapshotProgress, WaitStatus};
-use tidelog_net::Client;
 use tidelog_types::{Index, NodeId, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -38,7 +37,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
+    let client = args.cluster.connect()?;
     let mut lines = roll_call::members(&client, &args.cluster.cluster, roll_call::QUICK)?;
     add_lag(&mut lines);
     let (mut out, health) = (Printer::new(), Health::of(&lines));

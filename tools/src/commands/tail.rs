@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 use tidelog::{Error, Level, RequestError, Start, TailError, TailEvent};
 use tidelog_bench::clock;
-use tidelog_net::{Client, Target};
+use tidelog_net::Target;
 use tidelog_types::{NodeId, Offset};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -56,7 +56,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 }
 
 fn follow(args: &Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
+    let client = args.cluster.connect()?;
     let target = args.node.map_or(Target::Leader, |node| Target::Node(NodeId(node)));
     let found = args.records.partition.find(&client.cluster(), args.timeout)?;
     let partition = found.partition.at(target).within(args.timeout);

@@ -15,7 +15,6 @@ use screen::View;
 use std::io::IsTerminal;
 use std::time::Duration;
 use tidelog_bench::clock;
-use tidelog_net::Client;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog top --cluster 127.0.0.1:7101
@@ -51,7 +50,7 @@ fn interval(text: &str) -> Result<Duration, String> {
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
+    let client = args.cluster.connect()?;
     let ask = move || roll_call::members(&client, &args.cluster.cluster, roll_call::QUICK);
     let (mut sampler, first) = (Sampler::default(), ask()?);
     roll_call::require_answer(&first)?;

@@ -2,7 +2,7 @@
 
 use crate::failure::{Exit, Failure};
 use crate::interrupted;
-use crate::output::{Output, OutputArgs, Printer};
+use crate::output::OutputArgs;
 use crate::progress::Bar;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
@@ -52,12 +52,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let comparison = if args.workload.is_empty() { of_files(&args)? } else { in_turns(&args)? };
-    let mut out = Printer::new();
-    match args.output.output {
-        Output::Json => out.object(&comparison)?,
-        Output::Text => out.line(format_args!("A: {}\nB: {}\n{comparison}", args.a, args.b))?,
-    }
-    out.flush()?;
+    args.output.print(&comparison, format_args!("A: {}\nB: {}\n{comparison}", args.a, args.b))?;
     Ok(Exit::Done)
 }
 

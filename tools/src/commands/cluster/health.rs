@@ -9,7 +9,6 @@ use crate::roll_call::{self, ClusterName};
 use serde::Serialize;
 use std::time::Duration;
 use tidelog_bench::clock;
-use tidelog_net::Client;
 use tidelog_types::NodeId;
 
 pub(super) const EXAMPLES: &str = "Examples:
@@ -51,7 +50,7 @@ struct HealthOutput {
 }
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
+    let client = args.cluster.connect()?;
     let until = clock::now().after(args.wait);
     loop {
         let lines = roll_call::members(&client, &args.cluster.cluster, roll_call::PATIENT)?;

@@ -6,7 +6,7 @@ use crate::output::{Output, OutputArgs, Printer};
 use crate::roll_call;
 use serde::Serialize;
 use tidelog::internal::request::{AdminReply, Reply};
-use tidelog_net::{Client, ClientRequest};
+use tidelog_net::ClientRequest;
 use tidelog_types::NodeId;
 
 pub(super) const EXAMPLES: &str = "Examples:
@@ -37,7 +37,7 @@ struct ClockStep {
 }
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
+    let client = args.cluster.connect()?;
     let (mut out, mut missed) = (Printer::new(), Vec::new());
     for line in roll_call::required(&client, &args.cluster.cluster)? {
         let node = line.status.node.get();

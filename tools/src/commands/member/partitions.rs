@@ -690,12 +690,8 @@ fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
     let (partition, node) = (args.log.id(&cluster.client, args.partition)?, args.node);
     let request = ClientRequest::forget(PartitionId(partition), NodeId(node)).within(REQUEST);
     cluster.client.request(request).wait().map_err(Failure::failed)?;
-    let mut out = Printer::new();
-    match args.output.output {
-        Output::Json => out.object(&ForgetOutput { partition, node })?,
-        Output::Text => out.line(format!("node {node} gives up its replica of partition {partition}"))?,
-    }
-    out.flush()?;
+    let text = format!("node {node} gives up its replica of partition {partition}");
+    args.output.print(&ForgetOutput { partition, node }, text)?;
     Ok(Exit::Done)
 }
 

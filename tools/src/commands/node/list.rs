@@ -7,7 +7,6 @@ use crate::output::{Output, OutputArgs, Printer, about};
 use crate::roll_call::{self, NodeLine};
 use serde::Serialize;
 use tidelog::ReplicaRole;
-use tidelog_net::Client;
 
 pub(super) const EXAMPLES: &str = "Example:
   tidelog node list --cluster 127.0.0.1:7101
@@ -101,7 +100,7 @@ pub(crate) fn print(out: &mut Printer, lines: &[NodeLine]) -> std::io::Result<()
 }
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
-    let client = Client::connect(args.cluster.options()?).map_err(Failure::failed)?;
+    let client = args.cluster.connect()?;
     let mut lines = roll_call::members(&client, &args.cluster.cluster, roll_call::QUICK)?;
     roll_call::require_answer(&lines)?;
     lines.sort_by_key(|line| line.status.node);
