@@ -1,13 +1,11 @@
 //! The command line from outside: exit codes, where output goes, and its form.
 
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::Command;
 
-fn tidelog(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_tidelog")).args(args).output().expect("the program starts")
-}
-
-fn said(output: &Output) -> (i32, String, String) {
+/// Runs the program, and returns its exit code, stdout and stderr.
+pub(crate) fn tidelog(args: &[&str]) -> (i32, String, String) {
+    let output = Command::new(crate::command::PROGRAM).args(args).output().expect("the program starts");
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
     (output.status.code().expect("an exit code"), text(&output.stdout), text(&output.stderr))
 }
@@ -44,12 +42,12 @@ partitions = 8
 #[test]
 fn a_sound_configuration() {
     let file = File::new(SOUND);
-    let (code, stdout, stderr) = said(&tidelog(&["config", "check", file.name()]));
+    let (code, stdout, stderr) = tidelog(&["config", "check", file.name()]);
     assert_eq!((code, stderr.as_str()), (0, ""));
     assert!(stdout.contains("warning: ") && stdout.contains("cluster.replication = 2: is even"), "{stdout}");
     assert!(stdout.contains("is sound: node 1 of cluster \"demo\""), "{stdout}");
 
-    let (code, stdout, _) = said(&tidelog(&["config", "check", file.name(), "--output", "json"]));
+    let (code, stdout, _) = tidelog(&["config", "check", file.name(), "--output", "json"]);
     let answer: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
     assert_eq!(code, 0);
     assert_eq!(answer["outcome"], "ok");
@@ -60,7 +58,7 @@ fn a_sound_configuration() {
 fn a_wrong_configuration_is_exit_code_2_with_every_complaint() {
     let file = File::new(&format!("{SOUND}[wal]\nsegment_size = \"1MiB\"\nsinc = \"auto\"\n"));
     for command in [["config", "check"], ["config", "show"], ["config", "explain"]] {
-        let (code, stdout, stderr) = said(&tidelog(&[command[0], command[1], file.name()]));
+        let (code, stdout, stderr) = tidelog(&[command[0], command[1], file.name()]);
         assert_eq!((code, stdout.as_str()), (2, ""));
         assert!(stderr.starts_with("error: 2 errors in the configuration"), "{stderr}");
         for part in [
@@ -72,7 +70,7 @@ fn a_wrong_configuration_is_exit_code_2_with_every_complaint() {
             assert!(stderr.contains(part), "{part}: {stderr}");
         }
     }
-    let (code, stdout, _) = said(&tidelog(&["config", "check", file.name(), "--output", "json"]));
+    let (code, stdout, _) = tidelog(&["config", "check", file.name(), "--output", "json"]);
     let answer: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
     assert_eq!((code, &answer["outcome"]), (2, &"invalid".into()));
     assert_eq!((&answer["errors"][0]["line"], &answer["errors"][0]["column"]), (&11.into(), &16.into()));
@@ -83,7 +81,7 @@ fn a_wrong_configuration_is_exit_code_2_with_every_complaint() {
 fn a_missing_configuration_is_exit_code_2() {
     for format in ["text", "json"] {
         let (code, stdout, stderr) =
-            said(&tidelog(&["config", "check", "/nonexistent/node.toml", "--output", format]));
+            tidelog(&["config", "check", "/nonexistent/node.toml", "--output", format]);
         assert_eq!((code, stdout.as_str()), (2, ""));
         assert!(stderr.contains("/nonexistent/node.toml"), "{stderr}");
     }
@@ -92,17 +90,17 @@ fn a_missing_configuration_is_exit_code_2() {
 #[test]
 fn what_is_shown_is_a_configuration() {
     let file = File::new(SOUND);
-    let (code, shown, _) = said(&tidelog(&["config", "show", file.name()]));
+    let (code, shown, _) = tidelog(&["config", "show", file.name()]);
     assert_eq!(code, 0);
     assert!(shown.contains("segment_size = \"16MiB\" # profile laptop"), "{shown}");
-    let (code, again, stderr) = said(&tidelog(&["config", "show", File::new(&shown).name()]));
+    let (code, again, stderr) = tidelog(&["config", "show", File::new(&shown).name()]);
     assert_eq!(code, 0, "{stderr}");
     let values = |text: &str| -> Vec<String> {
         text.lines().map(|l| l.split(" # ").next().unwrap_or("").to_owned()).collect()
     };
     assert_eq!(values(&shown), values(&again));
 
-    let (_, json, _) = said(&tidelog(&["config", "show", file.name(), "--output", "json"]));
+    let (_, json, _) = tidelog(&["config", "show", file.name(), "--output", "json"]);
     let answer: serde_json::Value = serde_json::from_str(&json).expect("one JSON object");
     assert_eq!(answer["profile"], serde_json::json!(["laptop", "balanced"]));
     assert_eq!(answer["keys"][0]["key"], "node.id");
@@ -113,10 +111,10 @@ fn a_written_configuration_is_sound_and_replaces_no_file_unasked() {
     let file = File::new(SOUND);
     let init = ["config", "init", file.name(), "--id=2", "--nodes=a:1,b:1,c:1", "--set=wal.budget=10GB"];
     let text = || std::fs::read_to_string(&file.path).expect("the file");
-    assert_eq!((said(&tidelog(&init)).0, text().as_str()), (1, SOUND));
-    let (code, _, error) = said(&tidelog(&[&init[..], &["--set=wal.none=1"]].concat()));
+    assert_eq!((tidelog(&init).0, text().as_str()), (1, SOUND));
+    let (code, _, error) = tidelog(&[&init[..], &["--set=wal.none=1"]].concat());
     assert!(code == 2 && error.contains("the command line: unknown key"), "{error}");
-    assert_eq!(said(&tidelog(&[&init[..], &["--force"]].concat())).0, 0);
+    assert_eq!(tidelog(&[&init[..], &["--force"]].concat()).0, 0);
     let uncommented = text().replace("\n# ", "\n ## ").replace("\n#", "\n");
     for text in [text(), uncommented] {
         let config = tidelog::config::Config::parse(&text, "written").expect("it is sound");
@@ -131,72 +129,51 @@ fn a_written_configuration_is_sound_and_replaces_no_file_unasked() {
 #[test]
 fn keys_are_explained() {
     let file = File::new(SOUND);
-    let (code, stdout, _) = said(&tidelog(&["config", "explain", file.name(), "wal.sync"]));
+    let (code, stdout, _) = tidelog(&["config", "explain", file.name(), "wal.sync"]);
     assert_eq!(code, 0);
     assert!(stdout.starts_with("wal.sync = \"auto\"\n") && stdout.contains("origin   default"), "{stdout}");
-    let (_, stdout, _) =
-        said(&tidelog(&["config", "explain", file.name(), "node.shards", "--output", "json"]));
+    let (_, stdout, _) = tidelog(&["config", "explain", file.name(), "node.shards", "--output", "json"]);
     let answer: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
     assert!(answer["not_yet"].is_null(), "{stdout}");
     assert!(answer["effect"].as_str().is_some_and(|text| text.contains("a port of its own")), "{stdout}");
-    let (_, stdout, _) = said(&tidelog(&["config", "explain", file.name(), "--output", "json"]));
+    let (_, stdout, _) = tidelog(&["config", "explain", file.name(), "--output", "json"]);
     assert!(stdout.lines().all(|line| serde_json::from_str::<serde_json::Value>(line).is_ok()));
-    let (code, _, stderr) = said(&tidelog(&["config", "explain", file.name(), "wal.magic"]));
+    let (code, _, stderr) = tidelog(&["config", "explain", file.name(), "wal.magic"]);
     assert_eq!(code, 2);
     assert!(stderr.contains("wal.magic"), "{stderr}");
 }
 
 #[test]
 fn wrong_usage_is_exit_code_2_and_says_what_is_right() {
-    for (args, part) in [
-        (&[][..], "Usage:"),
-        (&["frobnicate"], "unrecognized subcommand"),
-        (&["config", "check"], "<FILE>"),
-        (&["append", "--cluster", "nowhere", "--output", "json"], "IP:port"),
-        (&["append", "--cluster", "127.0.0.1:1", "--timeout", "5"], "no unit"),
-        (&["append", "--cluster", "127.0.0.1:1", "--session", "s"], "--first-sequence"),
+    for (line, part) in [
+        ("", "Usage:"),
+        ("frobnicate", "unrecognized subcommand"),
+        ("config check", "<FILE>"),
+        ("append --cluster nowhere --output json", "IP:port"),
+        ("append --cluster 127.0.0.1:1 --timeout 5", "no unit"),
+        ("append --cluster 127.0.0.1:1 --session s", "--first-sequence"),
         (
-            &[
-                "append",
-                "--cluster",
-                "127.0.0.1:1",
-                "--session",
-                "s",
-                "--first-sequence",
-                "18446744073709551615",
-            ],
+            "append --cluster 127.0.0.1:1 --session s --first-sequence 18446744073709551615",
             "--first-sequence",
         ),
-        (&["read", "--cluster", "127.0.0.1:1", "--from", "later"], "--from"),
-        (&["status"], "--cluster"),
-        (&["serve"], "--config"),
-        (&["serve", "--dev"], "--dir"),
-        (&["serve", "--config", "a", "--dev", "--dir", "b"], "cannot be used with"),
-        (&["member", "add", "0", "--cluster", "127.0.0.1:1"], "0 is not in 1.."),
-        (
-            &[
-                "partition",
-                "reconfigure",
-                "0",
-                "--expect",
-                "0",
-                "--voters",
-                "1,1,2",
-                "--cluster",
-                "127.0.0.1:1",
-            ],
-            "node 1 is named twice",
-        ),
-        (&["bench", "append"], "--cluster"),
-        (&["demo", "--nodes", "0"], "--nodes"),
-        (&["wal", "verify"], "<DIR>"),
+        ("read --cluster 127.0.0.1:1 --from later", "--from"),
+        ("status", "--cluster"),
+        ("serve", "--config"),
+        ("serve --dev", "--dir"),
+        ("serve --config a --dev --dir b", "cannot be used with"),
+        ("member add 0 --cluster 127.0.0.1:1", "0 is not in 1.."),
+        ("partition reconfigure 0 --expect 0 --voters 1,1,2 --cluster 127.0.0.1:1", "node 1 is named twice"),
+        ("bench append", "--cluster"),
+        ("demo --nodes 0", "--nodes"),
+        ("wal verify", "<DIR>"),
         // A script with an unset variable passes an empty argument.
-        (&["wal", "verify", ""], "a value is required for '<DIR>"),
-        (&["wal", "dump", ""], "a value is required for '<DIR>"),
-        (&["wal", "repair", ""], "a value is required for '<DIR>"),
-        (&["wal", "diff", "a", ""], "a value is required for '<DIR>"),
+        ("wal verify ''", "a value is required for '<DIR>"),
+        ("wal dump ''", "a value is required for '<DIR>"),
+        ("wal repair ''", "a value is required for '<DIR>"),
+        ("wal diff a ''", "a value is required for '<DIR>"),
     ] {
-        let (code, stdout, stderr) = said(&tidelog(args));
+        let args = Vec::from_iter(line.split_whitespace().map(|word| word.trim_matches('\'')));
+        let (code, stdout, stderr) = tidelog(&args);
         assert_eq!((code, stdout.as_str()), (2, ""), "{args:?}: {stderr}");
         assert!(stderr.contains(part), "{args:?}: {stderr}");
     }
@@ -204,7 +181,7 @@ fn wrong_usage_is_exit_code_2_and_says_what_is_right() {
 
 #[test]
 fn an_unknown_command_is_wrong_usage() {
-    let (code, stdout, stderr) = said(&tidelog(&["polish"]));
+    let (code, stdout, stderr) = tidelog(&["polish"]);
     assert_eq!((code, stdout.as_str()), (2, ""));
     assert!(stderr.starts_with("error: unrecognized subcommand"), "{stderr}");
 }
@@ -218,7 +195,7 @@ fn a_cluster_that_does_not_answer_is_a_failure() {
         &["node", "drain", "2", "--timeout", "1s"],
         &["node", "undrain", "2", "--timeout", "1s"],
     ] {
-        let (code, stdout, stderr) = said(&tidelog(&[args, &["--cluster", "127.0.0.1:1"]].concat()));
+        let (code, stdout, stderr) = tidelog(&[args, &["--cluster", "127.0.0.1:1"]].concat());
         assert_eq!((code, stdout.as_str()), (1, ""), "{args:?}");
         assert!(stderr.lines().any(|line| line.starts_with("error: ")), "{args:?}: {stderr}");
     }
@@ -228,20 +205,20 @@ fn a_cluster_that_does_not_answer_is_a_failure() {
 fn the_host_is_looked_at() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let name = dir.path().to_str().expect("UTF-8");
-    let (code, stdout, stderr) = said(&tidelog(&["doctor", "--dir", name, "--output", "json"]));
+    let (code, stdout, stderr) = tidelog(&["doctor", "--dir", name, "--output", "json"]);
     assert_eq!((code, stderr.as_str()), (0, ""));
     let answer: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
     assert!(answer["sync"]["dsync"]["p50_us"].as_u64().is_some_and(|us| us > 0), "{answer}");
     assert_eq!(std::fs::read_dir(dir.path()).expect("the directory").count(), 0, "nothing is left behind");
 
-    let (code, stdout, stderr) = said(&tidelog(&["doctor", "--dir", "/nonexistent"]));
+    let (code, stdout, stderr) = tidelog(&["doctor", "--dir", "/nonexistent"]);
     assert_eq!((code, stdout.as_str()), (1, ""));
     assert!(stderr.contains("/nonexistent") && stderr.contains("next: "), "{stderr}");
 }
 
 #[test]
 fn help_lists_the_commands() {
-    let (code, stdout, _) = said(&tidelog(&["--help"]));
+    let (code, stdout, _) = tidelog(&["--help"]);
     assert_eq!(code, 0);
     for command in [
         "demo", "serve", "append", "read", "tail", "status", "leader", "wal", "config", "bench", "doctor",
@@ -249,6 +226,6 @@ fn help_lists_the_commands() {
     ] {
         assert!(stdout.contains(&format!("\n  {command} ")), "{stdout}");
     }
-    let (code, stdout, _) = said(&tidelog(&["--version"]));
+    let (code, stdout, _) = tidelog(&["--version"]);
     assert_eq!((code, stdout), (0, format!("tidelog {}\n", env!("CARGO_PKG_VERSION"))));
 }

@@ -171,13 +171,11 @@ fn a_clean_stop_under_load_loses_nothing() {
     let places: Vec<_> = cluster.nodes().map(|node| cluster.place(node).data_name().to_owned()).collect();
     let verify: Vec<&str> =
         ["wal", "verify", "--output", "json"].into_iter().chain(places.iter().map(String::as_str)).collect();
-    let said = tidelog(&verify);
-    assert_eq!(said.code, 0, "{said:?}");
+    let said = tidelog(&verify).succeeded();
     for line in said.json() {
         assert_eq!((&line["outcome"], &line["findings"]), (&json!("ok"), &json!([])), "{line}");
     }
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
     let load = Load::start(&cluster, "second", &["--in-flight", "32", "--timeout", "40s"]);
     load.wait_acked(200);
     told.extend(load.finish());

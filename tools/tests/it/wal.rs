@@ -1,9 +1,10 @@
 //! `tidelog wal dump` and `verify`, from outside, on WALs written by the production code and then damaged.
 
+use crate::cli::tidelog;
+use crate::node::files;
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use tidelog_io::{BackEnd, Io, IoOptions, Wait, open_back_end};
 use tidelog_types::{
     EntryMeta, Generation, Incarnation, Index, NodeId, Offset, PartitionId, Position, RecordHeader,
@@ -129,10 +130,18 @@ fn three_batches(data_dir: &Path) -> Writing {
     log
 }
 
-fn tidelog(args: &[&str]) -> (i32, String, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_tidelog")).args(args).output().expect("the program starts");
-    let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("text");
-    (output.status.code().expect("an exit code"), text(output.stdout), text(output.stderr))
+/// A directory with [`three_batches`], whose WAL was not closed.
+fn crashed() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().expect("a directory");
+    drop(three_batches(dir.path()));
+    dir
+}
+
+/// Asserts the exit code and the outcome of a command, and returns its answer.
+#[track_caller]
+fn ended((code, answer): (i32, Value), expected: i32, outcome: &str) -> Value {
+    assert_eq!((code, &answer["outcome"]), (expected, &outcome.into()), "{answer}");
+    answer
 }
 
 fn dump(dir: &Path, more: &[&str]) -> Vec<Value> {
@@ -201,8 +210,7 @@ fn a_whole_log_is_shown_and_sound() {
         assert!(text.contains(part), "{part}: {text}");
     }
 
-    let (code, verdict) = verify(dir.path());
-    assert_eq!((code, &verdict["outcome"]), (0, &"ok".into()), "{verdict}");
+    let verdict = ended(verify(dir.path()), 0, "ok");
     assert_eq!(verdict["findings"], serde_json::json!([]));
     let partition = &verdict["partitions"][0];
     assert_eq!(
@@ -218,13 +226,11 @@ fn a_whole_log_is_shown_and_sound() {
 
 #[test]
 fn damage_in_the_middle_is_exit_code_1_with_file_offset_partition_and_index() {
-    let dir = tempfile::tempdir().expect("a directory");
-    drop(three_batches(dir.path()));
+    let dir = crashed();
     let (file, offset, _) = batches(&dump(dir.path(), &[]))[0].clone();
     overwrite(&file, offset + 1000, b"?");
 
-    let (code, verdict) = verify(dir.path());
-    assert_eq!((code, &verdict["outcome"]), (1, &"damaged".into()), "{verdict}");
+    let verdict = ended(verify(dir.path()), 1, "damaged");
     let finding = &verdict["findings"][0];
     assert_eq!((&finding["verdict"], &finding["offset"]), (&"damaged".into(), &offset.into()), "{verdict}");
     assert_eq!(finding["file"], name(&file));
@@ -250,14 +256,10 @@ fn damage_in_the_middle_is_exit_code_1_with_file_offset_partition_and_index() {
 
 #[test]
 fn a_torn_tail_is_not_damage() {
-    let dir = tempfile::tempdir().expect("a directory");
-    drop(three_batches(dir.path()));
-    let (file, offset, bytes) = batches(&dump(dir.path(), &[])).pop().expect("a batch");
-    let rest = usize::try_from(bytes - 4096).expect("a size");
-    overwrite(&file, offset + 4096, &vec![0; rest]);
+    let dir = crashed();
+    tear(dir.path());
 
-    let (code, verdict) = verify(dir.path());
-    assert_eq!((code, &verdict["outcome"]), (0, &"ok".into()), "{verdict}");
+    let verdict = ended(verify(dir.path()), 0, "ok");
     assert_eq!(verdict["partitions"][0]["last"], 2, "the torn batch does not count: {verdict}");
     let damaged = verdict["findings"].as_array().expect("findings").iter().any(|f| f["verdict"] == "damaged");
     assert!(!damaged, "{verdict}");
@@ -265,12 +267,10 @@ fn a_torn_tail_is_not_damage() {
 
 #[test]
 fn a_damaged_segment_header_is_exit_code_1() {
-    let dir = tempfile::tempdir().expect("a directory");
-    drop(three_batches(dir.path()));
+    let dir = crashed();
     let (file, _, _) = batches(&dump(dir.path(), &[])).pop().expect("a batch");
     overwrite(&file, 0, &[0x55; 8192]);
-    let (code, verdict) = verify(dir.path());
-    assert_eq!((code, &verdict["outcome"]), (1, &"damaged".into()), "{verdict}");
+    let verdict = ended(verify(dir.path()), 1, "damaged");
     assert!(verdict["stopped"].as_str().is_some_and(|why| why.contains(name(&file))), "{verdict}");
 }
 
@@ -332,8 +332,7 @@ fn a_dump_shows_what_is_asked_for() {
 /// A segment's header has two copies. One bad copy is reported and loses nothing.
 #[test]
 fn a_damaged_copy_of_a_header_and_a_damaged_footer_are_notes() {
-    let dir = tempfile::tempdir().expect("a directory");
-    drop(three_batches(dir.path()));
+    let dir = crashed();
     let (file, offset, bytes) = batches(&dump(dir.path(), &[]))[0].clone();
     overwrite(&file, 4096 + 20, b"?");
     // The footer's spans lie in the batch's last page, before the zeros.
@@ -341,8 +340,7 @@ fn a_damaged_copy_of_a_header_and_a_damaged_footer_are_notes() {
     let end = usize::try_from(offset + bytes).expect("a size");
     let footer = (0..end).rev().find(|at| whole[*at..].starts_with(b"TLfo")).expect("a footer");
     overwrite(&file, footer as u64 + 10, &[whole[footer + 10] ^ 1]);
-    let (code, verdict) = verify(dir.path());
-    assert_eq!((code, &verdict["outcome"]), (0, &"ok".into()), "{verdict}");
+    let verdict = ended(verify(dir.path()), 0, "ok");
     let copy = &verdict["headers_bad"][0];
     assert_eq!((&copy["file"], &copy["offset"]), (&name(&file).into(), &4096.into()), "{verdict}");
     assert_eq!(verdict["footers_bad"], 1, "{verdict}");
@@ -376,8 +374,7 @@ fn logs_that_are_the_same_or_one_the_beginning_of_the_other() {
     a_log.entry(1, b"of another partition");
     a_log.batch();
     a_log.close();
-    let (code, answer) = diff(a.path(), b.path());
-    assert_eq!((code, &answer["outcome"]), (0, &"same".into()), "{answer}");
+    let answer = ended(diff(a.path(), b.path()), 0, "same");
     let partition = &answer["partitions"][0];
     assert_eq!((&partition["same_entries"], &partition["first_differing"]), (&2.into(), &Value::Null));
     assert_eq!((&partition["a"]["beyond"], &partition["b"]["beyond"]), (&1.into(), &0.into()));
@@ -406,8 +403,7 @@ fn logs_that_part_where_they_may_and_where_they_must_not() {
     b_log.high_water(0, 4);
     b_log.batch();
     b_log.close();
-    let (code, answer) = diff(a.path(), b.path());
-    assert_eq!((code, &answer["outcome"]), (0, &"parted".into()), "{answer}");
+    let answer = ended(diff(a.path(), b.path()), 0, "parted");
     let differing = &answer["partitions"][0]["first_differing"];
     assert_eq!((&differing["index"], &differing["committed_in"]), (&3.into(), &"b".into()), "{answer}");
     assert_eq!(differing["offset"], 2, "{answer}");
@@ -416,8 +412,7 @@ fn logs_that_part_where_they_may_and_where_they_must_not() {
     // Once `a` considers its own entry committed too, one of the two has lost an acknowledged entry.
     a_log.high_water(0, 3);
     a_log.close();
-    let (code, answer) = diff(a.path(), b.path());
-    assert_eq!((code, &answer["outcome"]), (1, &"contradiction".into()), "{answer}");
+    let answer = ended(diff(a.path(), b.path()), 1, "contradiction");
     assert_eq!(answer["partitions"][0]["first_differing"]["committed_in"], "both", "{answer}");
 
     // A truncation removes the difference. `a` is then a prefix of `b`.
@@ -426,8 +421,7 @@ fn logs_that_part_where_they_may_and_where_they_must_not() {
     a_log.batch();
     a_log.truncate(0, 2);
     a_log.batch();
-    let (code, answer) = diff(a.path(), b.path());
-    assert_eq!((code, &answer["outcome"]), (0, &"same".into()), "{answer}");
+    ended(diff(a.path(), b.path()), 0, "same");
 }
 
 #[test]
@@ -437,8 +431,7 @@ fn one_index_and_generation_with_two_contents_is_a_contradiction_and_damage_is_s
     a_log.batch();
     b_log.entry(0, b"that");
     b_log.batch();
-    let (code, answer) = diff(a.path(), b.path());
-    assert_eq!((code, &answer["outcome"]), (1, &"contradiction".into()), "{answer}");
+    let answer = ended(diff(a.path(), b.path()), 1, "contradiction");
     let why = answer["partitions"][0]["why"].as_str().expect("it says why");
     assert!(why.contains("two contents"), "{why}");
 
@@ -449,8 +442,7 @@ fn one_index_and_generation_with_two_contents_is_a_contradiction_and_damage_is_s
     b_log.batch();
     let (file, offset, _) = batches(&dump(b.path(), &[]))[1].clone();
     overwrite(&file, offset + 200, b"?");
-    let (code, answer) = diff(a.path(), b.path());
-    assert_eq!((code, &answer["outcome"]), (1, &"damaged".into()), "{answer}");
+    let answer = ended(diff(a.path(), b.path()), 1, "damaged");
     assert!(answer["b_damaged"].as_str().is_some_and(|why| why.contains(name(&file))), "{answer}");
     drop(a_log);
 }
@@ -481,24 +473,6 @@ fn with_identity(data_dir: &Path, replication: u64) {
     std::fs::write(data_dir.join("identity"), identity.encode_file()).expect("a file");
 }
 
-/// Every file below a directory, with its bytes.
-fn files(dir: &Path) -> std::collections::BTreeMap<PathBuf, Vec<u8>> {
-    let mut files = std::collections::BTreeMap::new();
-    let mut left = vec![dir.to_owned()];
-    while let Some(dir) = left.pop() {
-        for entry in std::fs::read_dir(dir).expect("a directory") {
-            let path = entry.expect("an entry").path();
-            if path.is_dir() {
-                left.push(path);
-            } else {
-                let bytes = std::fs::read(&path).expect("a file");
-                files.insert(path, bytes);
-            }
-        }
-    }
-    files
-}
-
 fn repair(dir: &Path, more: &[&str]) -> (i32, Value) {
     let args = [&["wal", "repair", name(dir), "--output", "json"], more].concat();
     let (code, stdout, stderr) = tidelog(&args);
@@ -518,8 +492,7 @@ fn tear(dir: &Path) -> PathBuf {
 
 #[test]
 fn a_repair_plans_backs_up_and_leaves_the_tail_to_the_next_start() {
-    let dir = tempfile::tempdir().expect("a directory");
-    drop(three_batches(dir.path()));
+    let dir = crashed();
     with_identity(dir.path(), 1);
     let file = tear(dir.path());
     overwrite(&file, 4096 + 20, b"?");
@@ -527,14 +500,12 @@ fn a_repair_plans_backs_up_and_leaves_the_tail_to_the_next_start() {
     std::fs::write(&unfinished, vec![0; 8192]).expect("a file");
     let before = files(dir.path());
 
-    let (code, plan) = repair(dir.path(), &[]);
-    assert_eq!((code, &plan["outcome"]), (0, &"planned".into()), "{plan}");
+    let plan = ended(repair(dir.path(), &[]), 0, "planned");
     assert_eq!(steps(&plan), ["rewrite_header", "remove_file"], "{plan}");
     assert!(files(dir.path()) == before, "a plan changes nothing");
 
     let elsewhere = tempfile::tempdir().expect("a directory");
-    let (code, done) = repair(dir.path(), &["--apply", "--backup", name(elsewhere.path())]);
-    assert_eq!((code, &done["outcome"]), (0, &"applied".into()), "{done}");
+    let done = ended(repair(dir.path(), &["--apply", "--backup", name(elsewhere.path())]), 0, "applied");
     let backup = PathBuf::from(done["backup"].as_str().expect("a path"));
     assert_eq!(backup, elsewhere.path().join("repair-0001"));
     for path in [&file, &unfinished] {
@@ -560,20 +531,17 @@ fn a_repair_plans_backs_up_and_leaves_the_tail_to_the_next_start() {
 /// with its peers.
 #[test]
 fn a_repair_leaves_the_tail_of_a_voter_among_several() {
-    let dir = tempfile::tempdir().expect("a directory");
-    drop(three_batches(dir.path()));
+    let dir = crashed();
     with_identity(dir.path(), 3);
     tear(dir.path());
-    let (code, plan) = repair(dir.path(), &["--apply"]);
-    assert_eq!((code, &plan["outcome"]), (0, &"sound".into()), "{plan}");
+    ended(repair(dir.path(), &["--apply"]), 0, "sound");
 }
 
 /// Regression: after a start, no bad batch shows a suspect entry any more. `verify` said "damaged" without a reason,
 /// and `repair` "no damage".
 #[test]
 fn verify_and_repair_name_an_entry_that_an_earlier_start_found_suspect() {
-    let dir = tempfile::tempdir().expect("a directory");
-    drop(three_batches(dir.path()));
+    let dir = crashed();
     let (file, offset, _) = batches(&dump(dir.path(), &[])).pop().expect("a batch");
     overwrite(&file, offset + 4096, &[0; 512]);
     let mut log = Writing::new(dir.path());
@@ -592,8 +560,7 @@ fn verify_and_repair_name_an_entry_that_an_earlier_start_found_suspect() {
 #[test]
 fn a_repair_never_drops_what_may_be_committed() {
     for (voters, part) in [(1, "the only copy"), (3, "it fetches the damaged entries from them")] {
-        let dir = tempfile::tempdir().expect("a directory");
-        drop(three_batches(dir.path()));
+        let dir = crashed();
         with_identity(dir.path(), voters);
         let (file, offset, _) = batches(&dump(dir.path(), &[]))[0].clone();
         overwrite(&file, offset + 1000, b"?");
@@ -614,8 +581,7 @@ fn a_repair_never_drops_what_may_be_committed() {
 
 #[test]
 fn a_repair_wants_an_identity_and_a_stopped_node() {
-    let dir = tempfile::tempdir().expect("a directory");
-    drop(three_batches(dir.path()));
+    let dir = crashed();
     let (code, plan) = repair(dir.path(), &[]);
     assert_eq!((code, &plan["left"][0]["verdict"]), (1, &"identity".into()), "{plan}");
     with_identity(dir.path(), 1);

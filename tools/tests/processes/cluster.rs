@@ -101,8 +101,7 @@ impl Cluster {
     /// Starts every node, and waits until each partition has a leader that all know.
     pub(crate) fn start(shape: &Shape<'_>) -> Cluster {
         let mut cluster = Cluster::prepare(shape);
-        cluster.start_all();
-        cluster.wait_leader(0);
+        cluster.start_until_led();
         for node in cluster.nodes() {
             wait_for("a leader of every partition", || {
                 let is_led = |p: &Value| p["leader"].is_u64() && p["high_water"].as_u64() > Some(0);
@@ -136,6 +135,23 @@ impl Cluster {
         self.nodes().for_each(|node| drop(self.node(node).wait_ready()));
     }
 
+    /// Starts every node, and waits for a leader of partition 0.
+    pub(crate) fn start_until_led(&mut self) {
+        self.start_all();
+        self.wait_leader(0);
+    }
+
+    pub(crate) fn kill_and_start(&mut self, node: u64) {
+        self.take(node).kill();
+        self.start_node(node);
+    }
+
+    /// Kills a node, and deletes its data directory.
+    pub(crate) fn wipe(&mut self, node: u64) {
+        self.take(node).kill();
+        std::fs::remove_dir_all(&self.place(node).data).expect("it is removed");
+    }
+
     /// Sends SIGKILL to all nodes, so that none has time to notice the others' end.
     pub(crate) fn kill_all(&mut self) {
         drop(self.end_all(Signal::SIGKILL));
@@ -146,6 +162,19 @@ impl Cluster {
         for process in self.end_all(Signal::SIGTERM).into_values() {
             let (code, log) = process.wait_end();
             assert_eq!(code, Some(0), "a node that was asked to stop: {log}");
+        }
+    }
+
+    /// Runs `wal verify` on a node's directory.
+    pub(crate) fn verify(&self, node: u64) -> ProgramOutput {
+        tidelog(&["wal", "verify", self.place(node).data_name()])
+    }
+
+    /// Asserts that `wal verify` finds no damage on any node. Neither a kill nor a power cut is damage.
+    #[track_caller]
+    pub(crate) fn assert_all_sound(&self) {
+        for node in self.nodes() {
+            self.verify(node).succeeded();
         }
     }
 
@@ -161,9 +190,7 @@ impl Cluster {
 
     /// Runs a client command that must succeed, and returns its JSON lines.
     pub(crate) fn done(&self, args: &[&str]) -> Vec<Value> {
-        let said = self.command(args);
-        assert_eq!(said.code, 0, "{said:?}");
-        said.json()
+        self.command(args).succeeded().json()
     }
 
     /// Appends lines; a cluster that has just lost a leader has time to find another.
@@ -240,6 +267,11 @@ impl Cluster {
     pub(crate) fn make_leader(&self, node: u64, partition: u64) {
         let (node, partition) = (node.to_string(), partition.to_string());
         self.done(&["leader", "transfer", "--partition", &partition, "--to", &node, "--timeout", "40s"]);
+    }
+
+    /// Waits until every node knows that an entry of partition 0 is committed.
+    pub(crate) fn wait_committed_everywhere(&self, index: u64) {
+        self.nodes().for_each(|node| self.wait_high_water(node, 0, index));
     }
 
     /// Waits until a node's own high-water mark of a partition is at least this.

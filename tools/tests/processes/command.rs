@@ -21,6 +21,13 @@ impl ProgramOutput {
         json_lines(&self.stdout)
     }
 
+    /// Asserts that the run ended with exit code 0.
+    #[track_caller]
+    pub(crate) fn succeeded(self) -> ProgramOutput {
+        assert_eq!(self.code, 0, "{self:?}");
+        self
+    }
+
     /// Asserts that the run ended with this code, and that its error message has all these parts.
     pub(crate) fn refused(&self, code: i32, parts: &[&str]) {
         assert_eq!(self.code, code, "{self:?}");

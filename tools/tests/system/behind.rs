@@ -5,16 +5,12 @@ use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Load, Record, judge, last_acked, read_local};
+use crate::kernel::rounds;
 use crate::node::ProcessExt;
 use serde_json::{Value, json};
 
 /// Short retention, and shorter still for absent followers.
 const SHORT: &str = "[retention]\nbytes = \"256KiB\"\nfollower_bytes = \"64KiB\"\nfollower_age = \"1s\"\n";
-
-/// How often the follower is killed; `TIDELOG_TEST_ROUNDS` asks for more.
-fn rounds() -> usize {
-    std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(4)
-}
 
 fn number(partition: &Value, field: &str) -> u64 {
     partition[field].as_u64().expect("a number")
@@ -31,8 +27,7 @@ fn wait_removed(cluster: &Cluster, last: u64) {
 
 /// Returns the end of a node's log while the node is down. A log that has just restarted may hold no entry yet.
 fn end_of(cluster: &Cluster, node: u64) -> u64 {
-    let said = tidelog(&["wal", "dump", "--output", "json", cluster.place(node).data_name()]);
-    assert_eq!(said.code, 0, "{said:?}");
+    let said = tidelog(&["wal", "dump", "--output", "json", cluster.place(node).data_name()]).succeeded();
     let lines = said.json();
     let own = lines.iter().filter(|line| line["partition"] == 0);
     let ends = own.filter_map(|line| match line["kind"] == "data" {
@@ -52,14 +47,13 @@ fn a_follower_that_is_left_behind_comes_back_although_it_is_killed_meanwhile() {
     let leader = cluster.wait_leader(0);
     let behind = leader % 3 + 1;
     cluster.take(behind).kill();
-    for _ in 0..rounds() {
+    for _ in 0..rounds(4) {
         let last = end_of(&cluster, behind);
         wait_removed(&cluster, last);
         cluster.begin(behind);
         cluster.node(behind).wait_logged(&["its log begins anew"]);
         cluster.take(behind).kill();
-        let said = tidelog(&["wal", "verify", cluster.place(behind).data_name()]);
-        assert_eq!(said.code, 0, "a killed process is not damage: {said:?}");
+        cluster.verify(behind).succeeded();
     }
     let last = end_of(&cluster, behind);
     wait_removed(&cluster, last);
@@ -105,10 +99,8 @@ fn same_end(cluster: &Cluster, nodes: [u64; 2]) {
 fn a_node_is_added_to_a_log_that_was_shortened() {
     let mut cluster = Cluster::prepare(&Shape { nodes: 4, extra: SHORT, ..Shape::default() });
     cluster.start_all();
-    let contact = cluster.contact();
-    let member = |args: &[&str]| tidelog(&[args, &["--cluster", &contact, "--output", "json"]].concat());
     let list = ["member", "list", "--partition", "0"];
-    let view = wait_for("a leader", || member(&list).json().into_iter().next());
+    let view = wait_for("a leader", || cluster.command(&list).json().into_iter().next());
     let voters: Vec<u64> =
         view["voters"].as_array().expect("a list").iter().filter_map(Value::as_u64).collect();
     let new = cluster.nodes().find(|node| !voters.contains(node)).expect("four nodes, three replicas");
@@ -120,12 +112,11 @@ fn a_node_is_added_to_a_log_that_was_shortened() {
             (number(&cluster.partition(*node, 0)?, "low_water") > 100).then_some(())
         });
     }
-    let said = member(&["partition", "reconfigure", "0", "--expect", "0", "--voters", "1,2,3,4"]);
-    assert_eq!(said.code, 0, "{said:?}");
+    cluster.command(&["partition", "reconfigure", "0", "--expect", "0", "--voters", "1,2,3,4"]).succeeded();
     load.wait_acked(200);
     let told = load.finish();
     [voters[0], new].into_iter().for_each(|node| cluster.wait_high_water(node, 0, last_acked(&told)));
-    let view = member(&list).json().remove(0);
+    let view = cluster.command(&list).json().remove(0);
     assert_eq!(view["voters"], json!([1, 2, 3, 4]), "{view}");
     same_end(&cluster, [voters[0], new]);
     let log = read_local(&cluster, new);

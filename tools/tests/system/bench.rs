@@ -22,8 +22,7 @@ fn bench(dir: &Path, line: &str) -> ProgramOutput {
 }
 
 fn reports(line: &str) -> Vec<Value> {
-    let said = bench(tempfile::tempdir().expect("a temporary directory").path(), line);
-    assert_eq!(said.code, 0, "{said:?}");
+    let said = bench(tempfile::tempdir().expect("a temporary directory").path(), line).succeeded();
     said.json()
 }
 

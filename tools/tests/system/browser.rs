@@ -21,8 +21,7 @@ fn chromium(dir: &Path, action: &str, page: &str) -> String {
     command
         .arg(format!("--user-data-dir={}/profile", dir.display()))
         .arg(format!("file://{}/{page}", dir.display()));
-    let said = run(command.current_dir(dir), Vec::new());
-    assert_eq!(said.code, 0, "{said:?}");
+    let said = run(command.current_dir(dir), Vec::new()).succeeded();
     said.stdout
 }
 
@@ -100,8 +99,8 @@ fn the_page_of_a_result_file_shows_bars_and_the_knee() {
         &name("page.html"),
         "--svg",
         &name("svg"),
-    ]);
-    assert_eq!(said.code, 0, "{said:?}");
+    ])
+    .succeeded();
 
     let files: Vec<&str> = said.stdout.lines().skip(1).collect();
     let seen = render(dir.path(), &files);

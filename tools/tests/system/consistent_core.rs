@@ -135,8 +135,7 @@ fn operators_decide_about_zones_and_balance() {
     cluster.done(&["partition", "balance", "on"]);
     cluster.done(&["partition", "balance", "off"]);
     wait_for("the last moves to end", || {
-        let said = tidelog(&["partition", "cancel", "0", "--cluster", &cluster.contact()]);
-        assert_eq!(said.code, 0, "{said:?}");
+        let said = tidelog(&["partition", "cancel", "0", "--cluster", &cluster.contact()]).succeeded();
         said.stdout.contains("partition 0 does not move").then_some(())
     });
     // An operator decides, while the cluster does not level the loads.

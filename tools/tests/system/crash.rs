@@ -2,34 +2,23 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
-use crate::command::tidelog;
 use crate::history::{Load, judge_all};
+use crate::kernel::{LOAD, rounds};
 use crate::node::ProcessExt;
 use nix::sys::signal::Signal;
-
-/// A short time-out, so that the appends in flight end soon after all nodes are killed.
-const LOAD: [&str; 4] = ["--in-flight", "1024", "--timeout", "2s"];
-
-/// How often all nodes are killed; `TIDELOG_TEST_ROUNDS` asks for more.
-fn rounds() -> usize {
-    std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(3)
-}
 
 /// All three nodes are killed at once, repeatedly. No acknowledged record is missing, duplicated or changed.
 #[test]
 fn all_nodes_killed_at_once_under_load() {
     let mut cluster = Cluster::start(&Shape::default());
     let mut told = Vec::new();
-    for round in 0..rounds() {
+    for round in 0..rounds(3) {
         let load = Load::start(&cluster, &format!("round{round}"), &LOAD);
         load.wait_acked(1000);
         cluster.kill_all();
         told.extend(load.finish());
         // Verify the files before a new process touches them.
-        for node in cluster.nodes() {
-            let said = tidelog(&["wal", "verify", cluster.place(node).data_name()]);
-            assert_eq!(said.code, 0, "a killed process is not damage: {said:?}");
-        }
+        cluster.assert_all_sound();
         cluster.start_all();
         let acked = judge_all(&cluster, &told);
         assert!(acked >= 1000 * (round + 1), "{acked}");

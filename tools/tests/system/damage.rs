@@ -26,8 +26,7 @@ pub(crate) struct Batch {
 }
 
 fn dump(dir: &Path) -> Vec<Value> {
-    let said = tidelog(&["wal", "dump", "--output", "json", dir.to_str().expect("UTF-8")]);
-    assert_eq!(said.code, 0, "{said:?}");
+    let said = tidelog(&["wal", "dump", "--output", "json", dir.to_str().expect("UTF-8")]).succeeded();
     // The only permitted warning is about a bad checkpoint, which the dump does not need.
     let warned = |line: &str| line.contains("a checkpoint is bad");
     assert!(said.stderr.lines().all(warned), "{}", said.stderr);
@@ -94,12 +93,12 @@ fn a_flipped_bit_in_the_middle_of_the_log() {
     overwrite(&batch.file, batch.record + HIT, |bytes| bytes[0] ^= 0x10, 1);
     let file = batch.file.to_str().expect("UTF-8");
     let place = [file, &batch.offset.to_string(), "partition 0", &format!("index {hit}"), "damaged"];
-    let verdict = tidelog(&["wal", "verify", cluster.place(2).data_name()]);
+    let verdict = cluster.verify(2);
     assert_eq!(verdict.code, 1);
     for part in place {
         assert!(verdict.stdout.contains(part), "{part}: {verdict:?}");
     }
-    assert_eq!(tidelog(&["wal", "verify", cluster.place(1).data_name()]).code, 0);
+    cluster.verify(1).succeeded();
 
     // Alone, the node cannot repair the entry, and reports the damage.
     let ready = cluster.start_node(2);
@@ -115,7 +114,7 @@ fn a_flipped_bit_in_the_middle_of_the_log() {
     cluster.wait_high_water(2, 0, last);
     assert_eq!(payloads(&cluster, 2), ["before", "the one that is hit", "after"]);
     cluster.stop();
-    let verdict = tidelog(&["wal", "verify", cluster.place(2).data_name()]);
+    let verdict = cluster.verify(2);
     assert_eq!(verdict.code, 0, "what was written again is not damage any more: {verdict:?}");
 }
 
@@ -131,9 +130,7 @@ fn damage_that_nobody_reads() {
         indexes.push(cluster.append_all(&format!("{line}\n"), &[])[0]);
     }
     let last = *indexes.last().expect("entries");
-    for node in cluster.nodes() {
-        cluster.wait_high_water(node, 0, last);
-    }
+    cluster.wait_committed_everywhere(last);
     let data = cluster.place(2).data.clone();
     // The footer of the next batch repeats which entries a batch holds. Only every third batch is damaged, so
     // that the neighbours of each stay intact.
@@ -160,10 +157,7 @@ fn damage_that_nobody_reads() {
     assert_eq!(cluster.node(2).log().matches("damage found;").count(), hits.len(), "each once");
     assert_eq!(payloads(&cluster, 2), lines);
     cluster.stop();
-    for node in cluster.nodes() {
-        let verdict = tidelog(&["wal", "verify", cluster.place(node).data_name()]);
-        assert_eq!(verdict.code, 0, "node {node}: {verdict:?}");
-    }
+    cluster.assert_all_sound();
 }
 
 /// A flipped bit in a cluster of one node, which has no peer to ask. Earlier records can be read, and nothing can be
@@ -189,8 +183,7 @@ fn a_flipped_bit_in_the_only_copy() {
     for part in place {
         assert!(words.contains(part), "{part}: {words}");
     }
-    let before = cluster.tidelog("read", &["--node", "1", "--to", "1"]);
-    assert_eq!(before.code, 0, "{before:?}");
+    let before = cluster.tidelog("read", &["--node", "1", "--to", "1"]).succeeded();
     assert_eq!(before.json()[0]["payload"], "YmVmb3Jl", "the text `before`");
     // With the bit restored, the node is sound again.
     cluster.stop();
@@ -209,9 +202,7 @@ fn different_damage_on_every_node() {
     let indexes: Vec<u64> =
         lines.iter().map(|line| cluster.append_all(&format!("{line}\n"), &[])[0]).collect();
     let last = *indexes.last().expect("entries");
-    for node in cluster.nodes() {
-        cluster.wait_high_water(node, 0, last);
-    }
+    cluster.wait_committed_everywhere(last);
     cluster.stop();
     for node in cluster.nodes() {
         for at in [node - 1, node + 2] {
@@ -219,10 +210,9 @@ fn different_damage_on_every_node() {
             let batch = batch_of(&cluster.place(node).data, index);
             overwrite(&batch.file, batch.record + HIT, |bytes| bytes[0] ^= 1, 1);
         }
-        assert_eq!(tidelog(&["wal", "verify", cluster.place(node).data_name()]).code, 1);
+        assert_eq!(cluster.verify(node).code, 1);
     }
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
     for node in cluster.nodes() {
         wait_whole(&cluster, node);
         cluster.wait_high_water(node, 0, last);
@@ -230,9 +220,7 @@ fn different_damage_on_every_node() {
     }
     cluster.append_all("and on\n", &[]);
     cluster.stop();
-    for node in cluster.nodes() {
-        assert_eq!(tidelog(&["wal", "verify", cluster.place(node).data_name()]).code, 0, "node {node}");
-    }
+    cluster.assert_all_sound();
 }
 
 /// Flips two hundred bytes, at most twenty in a round, anywhere in the batches of one node: headers, records, footers,
@@ -359,7 +347,7 @@ fn a_torn_tail() {
     assert_eq!(end_file, batch.file);
     let torn = batch.offset + 4096;
     overwrite(&batch.file, torn, |bytes| bytes.fill(0), end - torn);
-    let verdict = tidelog(&["wal", "verify", cluster.place(node).data_name()]);
+    let verdict = cluster.verify(node);
     assert_eq!(verdict.code, 0, "a torn tail is not damage: {verdict:?}");
     let file = batch.file.to_str().expect("UTF-8").to_owned();
     assert!(verdict.stdout.contains(&file), "{verdict:?}");
@@ -399,8 +387,7 @@ fn garbage_behind_the_end() {
     let log: Vec<String> = read_local(&cluster, 1).into_iter().map(|record| record.payload).collect();
     assert_eq!(log, ["here", "there"]);
     cluster.stop();
-    let verdict = tidelog(&["wal", "verify", cluster.place(1).data_name()]);
-    assert_eq!(verdict.code, 0, "{verdict:?}");
+    cluster.verify(1).succeeded();
 }
 
 /// `wal verify` and `wal diff` on the directories of nodes that write meanwhile: a moving tail is not damage,

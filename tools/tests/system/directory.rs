@@ -10,18 +10,8 @@ use tidelog::internal::identity::Identity;
 
 /// Returns the bytes of each file in a directory. The lock file names its last holder, and is left out.
 fn content(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut files = BTreeMap::new();
-    let mut dirs = vec![dir.to_owned()];
-    while let Some(dir) = dirs.pop() {
-        for entry in std::fs::read_dir(&dir).expect("a directory") {
-            let path = entry.expect("an entry").path();
-            if path.is_dir() {
-                dirs.push(path);
-            } else if path.file_name().is_none_or(|name| name != "LOCK") {
-                files.insert(path.clone(), std::fs::read(&path).expect("a file"));
-            }
-        }
-    }
+    let mut files = crate::node::files(dir);
+    files.retain(|path, _| !path.ends_with("LOCK"));
     files
 }
 
@@ -78,8 +68,7 @@ fn a_directory_is_created_by_init_or_by_a_key() {
         run(std::process::Command::new(PROGRAM).env(name, value).args(args), Vec::new())
     };
     cluster.wait_served();
-    let status = with("TIDELOG_CLUSTER", &cluster.contact(), &["status"]);
-    assert_eq!(status.code, 0, "{status:?}");
+    with("TIDELOG_CLUSTER", &cluster.contact(), &["status"]).succeeded();
     for (name, code) in [("acceptance", 0), ("elsewhere", 1)] {
         assert_eq!(cluster.command(&["status", "--cluster-name", name]).code, code, "{name}");
     }
@@ -129,12 +118,9 @@ fn directories_of_others() {
         cluster.place(1).edit(to, from);
     }
     // Afterwards the node starts and still has its data.
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
     assert!(cluster.append_all("there\n", &[])[0] > index);
-    for node in cluster.nodes() {
-        cluster.wait_high_water(node, 0, index);
-    }
+    cluster.wait_committed_everywhere(index);
 }
 
 /// Regression: `config check` accepted directories that the start then refused. The check tolerates a running node, and
@@ -180,8 +166,7 @@ fn a_directory_of_another_cluster_with_the_same_name() {
     let mut other = Cluster::prepare(&Shape::default());
     let mut cluster = Cluster::start(&Shape { extra: STEADY, ..Shape::default() });
     let index = cluster.append_all("here\n", &[])[0];
-    other.start_all();
-    other.wait_leader(0);
+    other.start_until_led();
     other.stop();
     cluster.take(3).kill();
     let (own, foreign) = (cluster.place(3).data_name().to_owned(), other.place(3).data_name().to_owned());
@@ -196,8 +181,8 @@ fn a_directory_of_another_cluster_with_the_same_name() {
     let mixed = cluster.append("nowhere\n", &[]);
     assert!(mixed.code == 1 && mixed.stdout.contains("belong to different clusters"), "{mixed:?}");
     let right = format!("{},{}", cluster.address(1), cluster.address(2));
-    let more = tidelog_with(&["append", "--cluster", &right, "--output", "json"], "there\n".into());
-    assert_eq!(more.code, 0, "{more:?}");
+    let more =
+        tidelog_with(&["append", "--cluster", &right, "--output", "json"], "there\n".into()).succeeded();
     let more = more.json()[0]["index"].as_u64().expect("an index");
     let strange = cluster.partition(3, 0).expect("it answers for itself");
     assert_ne!(strange["role"], "leader");
@@ -232,8 +217,7 @@ fn a_wiped_directory() {
     let said = cluster.append("nowhere\n", &["--timeout", "1s"]);
     assert_eq!(said.code, 1, "{said:?}");
     // Restoring the old directory is enough.
-    cluster.take(3).kill();
-    std::fs::remove_dir_all(&cluster.place(3).data).expect("it is removed");
+    cluster.wipe(3);
     std::fs::rename(&kept, &cluster.place(3).data).expect("a rename");
     cluster.start_node(3);
     cluster.wait_high_water(3, 0, more);
@@ -272,8 +256,7 @@ fn a_directory_that_has_lost_its_log() {
     tools_say_that_it_is_gone(&cluster);
     std::fs::remove_dir_all(&log).expect("it is removed");
     std::fs::rename(&kept, &log).expect("a rename");
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
 }
 
 #[test]
@@ -314,8 +297,7 @@ fn a_damaged_a_lost_and_a_foreign_identity() {
     // The same bytes in a new file count as a copied directory.
     std::fs::write(&path, &sound).expect("a file");
     refused_unchanged(&cluster, 1, &["copied or restored", "tidelog node adopt"]);
-    let said = tidelog(&["node", "adopt", cluster.place(1).data_name()]);
-    assert_eq!(said.code, 0, "{said:?}");
+    tidelog(&["node", "adopt", cluster.place(1).data_name()]).succeeded();
     cluster.start_node(1);
     cluster.stop();
 }
@@ -350,7 +332,7 @@ fn an_identity_with_one_good_copy() {
         assert!(sound[..4096] == sound[4096..], "the same page twice");
         let bytes = spoil(sound.clone());
         std::fs::write(&path, &bytes).expect("a file");
-        let verdict = tidelog(&["wal", "verify", cluster.place(1).data_name()]);
+        let verdict = cluster.verify(1);
         assert_eq!(verdict.code, 1, "{said}: {verdict:?}");
         assert!(verdict.stdout.contains(said), "{verdict:?}");
         cluster.start_node(1);
@@ -361,7 +343,6 @@ fn an_identity_with_one_good_copy() {
         assert!(next > last);
         last = next;
         cluster.stop();
-        let verdict = tidelog(&["wal", "verify", cluster.place(1).data_name()]);
-        assert_eq!(verdict.code, 0, "{verdict:?}");
+        cluster.verify(1).succeeded();
     }
 }

@@ -75,8 +75,7 @@ fn filled_and_freed(disk: &Disk) {
     let filler = disk.at.join("filler");
     std::fs::write(&filler, vec![1; 40 << 20]).expect("room for it");
     let mut cluster = Cluster::prepare_in(&disk.at, &Shape { nodes: 1, ..Shape::default() });
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
 
     // Append more than fits.
     let mut told = Vec::new();
@@ -100,19 +99,16 @@ fn filled_and_freed(disk: &Disk) {
     assert!(!read_local(&cluster, 1).is_empty(), "and is read from");
 
     // A new process on the full disk also refuses appends, and loses nothing.
-    cluster.take(1).kill();
-    cluster.start_node(1);
+    cluster.kill_and_start(1);
     assert_eq!(count(&append(&cluster, 1, 1, "1s"), "acked"), 0);
 
     // When space returns, appends resume by themselves.
     std::fs::remove_file(&filler).expect("it is removed");
-    let said = cluster.append("small\n", &[]);
-    assert_eq!(said.code, 0, "{said:?}");
+    let said = cluster.append("small\n", &[]).succeeded();
     assert!(count(&append(&cluster, 2, 10, "10s"), "acked") > 5);
     told.push(ReportedRecord::of("small", &said.json()[0]));
     judge_all(&cluster, &told);
-    cluster.take(1).kill();
-    cluster.start_node(1);
+    cluster.kill_and_start(1);
     judge(&read_local(&cluster, 1), &told);
     cluster.stop();
 }
@@ -125,8 +121,7 @@ fn each_acknowledgement_costs_a_flush() {
     let disk = Disk::new(100 << 20).expect(NEEDS_ROOT);
     let at = disk.at.as_path();
     let mut cluster = Cluster::prepare_in(at, &Shape { nodes: 1, ..Shape::default() });
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
     let lines: String = (0..RECORDS).map(|n| format!("{n}\n")).collect();
     let before = flushes(at).expect("/proc/diskstats counts the flushes of a loop device");
     cluster.append_all(&lines, &["--in-flight", "1"]);

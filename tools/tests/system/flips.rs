@@ -11,7 +11,6 @@
 use crate::aim::{Kind, Target, flip, targets, try_flip};
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
-use crate::command::tidelog;
 use crate::history::{ReportedRecord, judge_all};
 use crate::node::ProcessExt;
 use rand_xoshiro::SplitMix64;
@@ -206,7 +205,7 @@ impl Aimed {
         flip(&target.file, byte, bit);
         let what = format!("{kind:?} stopped {}@{byte} bit {bit} (at {})", target.file.display(), target.at);
         eprintln!("{what}");
-        let verdict = tidelog(&["wal", "verify", self.cluster.place(HIT).data_name()]);
+        let verdict = self.cluster.verify(HIT);
         let named = match kind {
             Kind::IdentityFirst | Kind::IdentitySecond => "identity: ",
             // Damaged footers are only counted, because the batch itself is good.
@@ -271,7 +270,7 @@ impl Aimed {
     fn stopped_at(&mut self, what: &str, flips: &[(Target, u64)], target: &Target) -> Outcome {
         let turn = || flips.iter().for_each(|(hit, byte)| flip(&hit.file, *byte, 3));
         turn();
-        let verdict = tidelog(&["wal", "verify", self.cluster.place(HIT).data_name()]);
+        let verdict = self.cluster.verify(HIT);
         let outcome = self.start(what, target, &turn);
         eprintln!("{what}: verify {}, {outcome:?}", verdict.code);
         self.nothing_changed_is_served();
@@ -317,17 +316,14 @@ impl Aimed {
         self.wait_whole();
         self.append(&format!("after {what}"), 1, 40);
         judge_all(&self.cluster, &self.told);
-        let verdict = tidelog(&["wal", "verify", self.cluster.place(HIT).data_name()]);
+        let verdict = self.cluster.verify(HIT);
         assert_eq!(verdict.code, 0, "{what}: {verdict:?}");
     }
 
     /// Stops the cluster. Every log must be sound.
     fn end(mut self) {
         self.cluster.stop();
-        for node in self.cluster.nodes() {
-            let verdict = tidelog(&["wal", "verify", self.cluster.place(node).data_name()]);
-            assert_eq!(verdict.code, 0, "node {node}: {verdict:?}");
-        }
+        self.cluster.assert_all_sound();
     }
 
     fn print(&self) {

@@ -2,10 +2,10 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
-use crate::command::{tidelog, tidelog_with};
+use crate::command::tidelog_with;
 use crate::disk::Disk;
 use crate::history::{ReportedRecord, judge, judge_all, last_acked, read_local_from};
-use crate::kernel::{sound, with_data_on};
+use crate::kernel::with_data_on;
 use crate::node::ProcessExt;
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 use std::path::Path;
@@ -101,8 +101,7 @@ fn a_disk_filled_and_freed_ten_times() {
     let rig = Rig::new(FileSystem::Ext4, 256 << 20).expect(NEEDS_ROOT);
     let extra = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"4MiB\"\n";
     let mut cluster = with_data_on(&rig, &Shape { nodes: 1, extra, ..Shape::default() });
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
     let filler = rig.at.join("filler");
     let mut told: Vec<ReportedRecord> = Vec::new();
     let mut sizes = Vec::new();
@@ -112,8 +111,7 @@ fn a_disk_filled_and_freed_ten_times() {
         until_refused(&cluster, &format!("{round}"), &mut told);
         if round == 4 {
             // Restart on the full disk. The election needs a hard state and an entry to be written.
-            cluster.take(1).kill();
-            cluster.start_node(1);
+            cluster.kill_and_start(1);
             cluster.wait_leader(0);
         }
         std::fs::remove_file(&filler).expect("it is removed");
@@ -140,9 +138,8 @@ fn a_disk_filled_and_freed_ten_times() {
     eprintln!("the log, in MiB, round by round: {sizes:?}");
     judge_from(&cluster, start, &told);
     cluster.stop();
-    sound(&cluster, 1);
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.verify(1).succeeded();
+    cluster.start_until_led();
     judge_from(&cluster, start, &told);
     cluster.stop();
 }
@@ -227,10 +224,7 @@ fn nodes_with_full_disks_vote() {
     cluster.start_node(free);
     judge_all(&cluster, &told);
     cluster.stop();
-    for node in cluster.nodes() {
-        let verdict = tidelog(&["wal", "verify", cluster.place(node).data_name()]);
-        assert_eq!(verdict.code, 0, "node {node}: {verdict:?}");
-    }
+    cluster.assert_all_sound();
 }
 
 fn generation(cluster: &Cluster, node: u64) -> u64 {

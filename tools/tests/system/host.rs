@@ -74,8 +74,8 @@ fn the_demo_and_a_benchmark_run_where_io_uring_is_forbidden() {
     let log = std::fs::read_to_string(scratch.path().join("data/n1.log")).expect("a log");
     assert!(log.contains("runs without polled I/O: it needs io_uring"), "{log}");
     let bench = ["bench", "append", "--dir", dir, "--closed", "4", "--seconds", "0.2", "--warmup", "0"];
-    let bench = without_io_uring(|| tidelog(&[&bench[..], &["--rounds", "2", "--output", "json"]].concat()));
-    assert_eq!(bench.code, 0, "{bench:?}");
+    let bench = without_io_uring(|| tidelog(&[&bench[..], &["--rounds", "2", "--output", "json"]].concat()))
+        .succeeded();
     let report = &bench.json()[0];
     assert!(report["records"].as_u64() > Some(0), "{report}");
     assert!(report["settings"].to_string().contains("blocking"), "{report}");

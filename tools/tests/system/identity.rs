@@ -85,8 +85,7 @@ fn a_directory_put_back_from_an_older_copy() {
 fn an_older_copy_that_was_adopted_is_found_out_by_the_others() {
     let mut cluster = Cluster::start(&Shape::default());
     let RolledBack { leader, victim, other, copy, last } = roll_back(&mut cluster);
-    cluster.take(leader).kill();
-    cluster.start_node(leader);
+    cluster.kill_and_start(leader);
     let seen = adopt(&copy, &["--dry-run"]);
     assert_eq!((&seen["adopted"], &seen["in_place"]), (&false.into(), &false.into()), "{seen}");
     let adopted = adopt(&copy, &[]);
@@ -176,12 +175,10 @@ fn an_older_state_in_the_same_files_is_found_out_by_the_others() {
 fn is_refused_and_replaced(cluster: &mut Cluster, victim: u64, why: &str, last: u64) {
     cluster.begin(victim);
     cluster.node(victim).wait_logged(&["is an older state of itself", why, "tidelog member replace"]);
-    cluster.take(victim).kill();
-    std::fs::remove_dir_all(&cluster.place(victim).data).expect("it is removed");
+    cluster.wipe(victim);
     cluster.begin_joining(victim);
     let (node, contact) = (victim.to_string(), cluster.contact());
-    let said = tidelog(&["member", "replace", &node, "--cluster", &contact, "--timeout", "60s"]);
-    assert_eq!(said.code, 0, "{said:?}");
+    tidelog(&["member", "replace", &node, "--cluster", &contact, "--timeout", "60s"]).succeeded();
     cluster.wait_high_water(victim, 0, last);
     // It is a voter again.
     cluster.take(victim % 3 + 1).kill();
@@ -194,8 +191,7 @@ fn is_refused_and_replaced(cluster: &mut Cluster, victim: u64, why: &str, last: 
 fn an_older_image_of_a_disk_is_found_out_by_the_others() {
     let rig = Rig::new(FileSystem::Ext4, 256 << 20).expect(NEEDS_ROOT);
     let mut cluster = with_data_on(&rig, &Shape::default());
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
     cluster.take(1).kill();
     rig.save_image().expect("an image");
     cluster.start_node(1);
@@ -270,8 +266,7 @@ fn a_directory_that_was_wiped_before_formation() {
     cluster.begin(2);
     cluster.node(1).wait_waiting(&["not bootstrapped yet", "Not connected: 3"]);
     cluster.node(2).wait_waiting(&["not bootstrapped yet"]);
-    cluster.take(2).kill();
-    std::fs::remove_dir_all(&cluster.place(2).data).expect("it is removed");
+    cluster.wipe(2);
     cluster.node(1).wait_waiting(&["Not connected: 2, 3"]);
     cluster.begin(3);
     cluster.begin(2);

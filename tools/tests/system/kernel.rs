@@ -9,9 +9,10 @@ use crate::node::ProcessExt;
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 
 /// A short time-out, so that the appends in flight end soon after all nodes are killed.
-const LOAD: [&str; 4] = ["--in-flight", "1024", "--timeout", "2s"];
+pub(crate) const LOAD: [&str; 4] = ["--in-flight", "1024", "--timeout", "2s"];
 
-fn rounds(default: usize) -> usize {
+/// How often a test repeats its fault; `TIDELOG_TEST_ROUNDS` asks for more.
+pub(crate) fn rounds(default: usize) -> usize {
     std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(default)
 }
 
@@ -22,17 +23,11 @@ pub(crate) fn with_data_on(rig: &Rig, shape: &Shape<'_>) -> Cluster {
     cluster
 }
 
-pub(crate) fn sound(cluster: &Cluster, node: u64) {
-    let said = tidelog(&["wal", "verify", cluster.place(node).data_name()]);
-    assert_eq!(said.code, 0, "neither a kill nor a power cut is damage: {said:?}");
-}
-
 /// Repeatedly kills a single node under load. Every other time, the power of its disk is cut too.
 fn killed_on(system: FileSystem) {
     let rig = Rig::new(system, 400 << 20).expect(NEEDS_ROOT);
     let mut cluster = with_data_on(&rig, &Shape { nodes: 1, ..Shape::default() });
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
     let mut told: Vec<ReportedRecord> = Vec::new();
     for round in 0..rounds(4) {
         let load = Load::start(&cluster, &format!("round{round}"), &LOAD);
@@ -46,13 +41,13 @@ fn killed_on(system: FileSystem) {
         if cut {
             rig.revive().expect("the disk comes back");
         }
-        sound(&cluster, 1);
+        cluster.verify(1).succeeded();
         cluster.start_all();
         let acked = judge_all(&cluster, &told);
         assert!(acked >= 300 * (round + 1), "{acked} in round {round}");
     }
     cluster.stop();
-    sound(&cluster, 1);
+    cluster.verify(1).succeeded();
 }
 
 #[test]
@@ -71,8 +66,7 @@ fn killed_and_cut_off_on_xfs() {
 fn a_leader_whose_disk_dies() {
     let rig = Rig::new(FileSystem::Ext4, 256 << 20).expect(NEEDS_ROOT);
     let mut cluster = with_data_on(&rig, &Shape::default());
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
     cluster.make_leader(1, 0);
     let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "10s"]);
     load.wait_acked(300);
@@ -88,8 +82,7 @@ fn a_leader_whose_disk_dies() {
     assert!(last.contains("/n1/") && last.contains("Input/output error"), "{last}");
 
     rig.revive().expect("the disk comes back");
-    let verdict = tidelog(&["wal", "verify", cluster.place(1).data_name()]);
-    assert_eq!(verdict.code, 0, "{verdict:?}");
+    cluster.verify(1).succeeded();
     cluster.start_node(1);
     load.wait_acked(300);
     let told = load.finish();

@@ -24,8 +24,8 @@ fn payloads(cluster: &Cluster, partition: u64) -> Vec<String> {
         "40s",
         "--output",
         "text",
-    ]);
-    assert_eq!(said.code, 0, "{said:?}");
+    ])
+    .succeeded();
     said.stdout.lines().map(str::to_owned).collect()
 }
 
@@ -54,8 +54,7 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
         (there.count() == 3 * partitions as usize).then_some(())
     });
     for node in [4, 5] {
-        cluster.take(node).kill();
-        std::fs::remove_dir_all(&cluster.place(node).data).expect("it is removed");
+        cluster.wipe(node);
     }
 
     let (code, plan) = wait_for("the leaders to be gone", || {
@@ -100,8 +99,7 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
     assert_eq!((dry.code, dry.json().len()), (0, recoverable.len()), "{dry:?}");
 
     let shown = dry.json()[0]["plan"].as_str().expect("an id").to_owned();
-    let said = cluster.command(&["recover", "apply", "--lost", "4,5", "--plan", &shown]);
-    assert_eq!(said.code, 0, "{said:?}");
+    cluster.command(&["recover", "apply", "--lost", "4,5", "--plan", &shown]).succeeded();
     assert_eq!(cluster.command(&["recover", "plan"]).code, 0, "every partition works");
     for partition in 0..partitions {
         let id = partition.to_string();
@@ -116,8 +114,7 @@ fn partitions_go_on_when_two_of_five_nodes_are_destroyed() {
         cluster.node(node).wait_waiting(&["joins a running cluster"]);
         let id = node.to_string();
         // It is still a member of the partitions that had kept their majority.
-        let replaced = cluster.command(&["member", "replace", &id]);
-        assert_eq!(replaced.code, 0, "{replaced:?}");
+        cluster.command(&["member", "replace", &id]).succeeded();
         cluster.node(node).wait_ready();
     }
     cluster.done(&["partition", "balance", "on"]);
@@ -149,8 +146,7 @@ fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
             .json();
     let lost = [0, 1].map(|at| members[0]["voters"][at].as_u64().expect("a node"));
     for node in lost {
-        cluster.take(node).kill();
-        std::fs::remove_dir_all(&cluster.place(node).data).expect("it is removed");
+        cluster.wipe(node);
     }
     cluster.wait_leader(CORE);
     cluster.begin_joining(lost[0]);

@@ -55,8 +55,7 @@ fn members_are_named_at_once() {
     };
 
     reconfigure("7", &[]).refused(1, &["the configuration is not 7", "--expect 0"]);
-    let dry = reconfigure("0", &["--dry-run"]);
-    assert_eq!(dry.code, 0, "{dry:?}");
+    reconfigure("0", &["--dry-run"]).succeeded();
     assert_eq!(id(&list(&cluster)), "0", "a dry run changes nothing");
     command(&contact, &["member", "add", "9"]).refused(1, &["node 9"]);
 
@@ -127,8 +126,7 @@ fn one_node_alone_removes_no_replica() {
     cluster.take(away).kill();
     let args = ["partition", "reconfigure", "0", "--expect", "0", "--voters", &stays.to_string()];
     command(&cluster.contact(), &args).refused(1, &["fewer voters than its 3 replicas", "--force"]);
-    let said = command(&cluster.contact(), &[&args[..], &["--force"]].concat());
-    assert_eq!(said.code, 0, "{said:?}");
+    command(&cluster.contact(), &[&args[..], &["--force"]].concat()).succeeded();
     cluster.start_node(away);
     wait_for("the replica to be told", || {
         let status = cluster.status(away)?;

@@ -162,8 +162,7 @@ fn what_cannot_join_says_why() {
 fn the_only_replica_of_a_partition_is_given_up_only_by_force() {
     let mut cluster = Cluster::start(&Shape::default());
     done(&cluster, &["log", "create", "single", "--partitions", "3", "--replicas", "1"]);
-    cluster.take(3).kill();
-    std::fs::remove_dir_all(&cluster.place(3).data).expect("it is removed");
+    cluster.wipe(3);
     cluster.begin_joining(3);
     cluster.node(3).wait_waiting(&["joins a running cluster"]);
     cluster.command(&["member", "replace", "3"]).refused(1, &["the only full replica", "--force"]);

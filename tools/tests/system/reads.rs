@@ -43,8 +43,7 @@ fn a_tail_of_one_node_waits_while_that_node_has_no_replica() {
     let before = cluster.append_all("before\n", &[])[0];
     let contact = cluster.contact();
     let run = |args: &[&str]| {
-        let said = tidelog(&[args, &["--cluster", &contact]].concat());
-        assert_eq!(said.code, 0, "{said:?}");
+        tidelog(&[args, &["--cluster", &contact]].concat()).succeeded();
     };
     let mut tail = Running::start(&[
         "tail",
@@ -59,8 +58,7 @@ fn a_tail_of_one_node_waits_while_that_node_has_no_replica() {
     ]);
     assert_eq!(tail.next_line()["index"], before);
     assert_eq!(tail.next_line()["event"], "caught_up");
-    cluster.take(3).kill();
-    std::fs::remove_dir_all(&cluster.place(3).data).expect("it is removed");
+    cluster.wipe(3);
     cluster.begin_joining(3);
     // The node is to serve without partition 0 at first.
     run(&["partition", "balance", "off"]);

@@ -14,8 +14,7 @@ fn restarts_alone_do_not_make_the_log_larger() {
     cluster.append_all("first\n", &[]);
     let mut restart = |times: usize| {
         for _ in 0..times {
-            cluster.take(1).kill();
-            cluster.start_node(1);
+            cluster.kill_and_start(1);
             cluster.append_all("one more\n", &[]);
         }
         log_bytes(&cluster, 1) >> 20
@@ -33,14 +32,12 @@ fn a_node_that_is_started_on_a_full_disk_answers_linearizable_reads() {
     let disk = Disk::new(150 << 20).expect(NEEDS_ROOT);
     let mut cluster = Cluster::prepare(&Shape { nodes: 1, ..Shape::default() });
     cluster.move_data(1, disk.at.join("n1"));
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
     let first = cluster.append_all("first\n", &[])[0];
     fill(&disk.at.join("filler"));
     until_refused(&cluster, "until it is full", &mut Vec::new());
     for round in 0..3 {
-        cluster.take(1).kill();
-        cluster.start_node(1);
+        cluster.kill_and_start(1);
         let level = ["--level", "linearizable", "--timeout", "40s"];
         let said = cluster.tidelog("read", &[&level[..], &["--from", "0", "--to", "1"]].concat());
         assert_eq!((said.code, said.stderr.as_str()), (0, ""), "start {round}");

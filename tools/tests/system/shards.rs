@@ -89,8 +89,5 @@ fn nodes_with_different_numbers_of_shards_are_killed_under_load() {
         assert_eq!(status["partitions"].as_array().map(Vec::len), Some(9), "of all shards, and the core");
     }
     cluster.stop();
-    for node in cluster.nodes() {
-        let said = tidelog(&["wal", "verify", cluster.place(node).data_name()]);
-        assert_eq!(said.code, 0, "{said:?}");
-    }
+    cluster.assert_all_sound();
 }

@@ -39,8 +39,7 @@ fn a_leader_whose_disk_hangs() {
     for (node, disk) in (1..).zip(&disks) {
         cluster.move_data(node, disk.at.join("data"));
     }
-    cluster.start_all();
-    cluster.wait_leader(0);
+    cluster.start_until_led();
     let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "10s"]);
     load.wait_acked(300);
     let leader = cluster.wait_leader(0);

@@ -23,15 +23,14 @@ fn a_tuned_profile_takes_turns_with_another_program() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let dir = dir.path();
     let said =
-        run(&format!("tune {SMALL} --goal throughput --seconds 2 --out DIR/t.toml --output json"), dir);
-    assert_eq!(said.code, 0, "{said:?}");
+        run(&format!("tune {SMALL} --goal throughput --seconds 2 --out DIR/t.toml --output json"), dir)
+            .succeeded();
     let tuned = &said.json()[0];
     assert!(tuned["figures"][0]["a"].as_f64() > Some(0.0) && tuned["attempts"][0].is_object(), "{tuned}");
 
     let workload = format!("append {SMALL} --closed 4 --seconds 0.05 --warmup 0");
     let sides = format!("DIR/t.toml program:{PROGRAM},wal.marker_after=70ms");
-    let said = run(&format!("bench compare {sides} --pairs 10 --output json -- {workload}"), dir);
-    assert_eq!(said.code, 0, "{said:?}");
+    let said = run(&format!("bench compare {sides} --pairs 10 --output json -- {workload}"), dir).succeeded();
     let compared = &said.json()[0];
     assert_eq!(compared["loads"][0]["rounds"], serde_json::json!([10, 10]));
     assert!(compared["loads"][0]["figures"][0]["ratio"].as_f64() > Some(0.0), "{compared}");
