@@ -207,11 +207,6 @@ impl Report {
         Spread::of(&self.series(figure))
     }
 
-    /// One JSON object on one line.
-    pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("a report has string keys")
-    }
-
     /// Returns the share of an open loop's due records that the subject did not acknowledge in the measured time. The
     /// few that a fast system has in flight at the end count as nothing, but every error counts.
     pub fn missed(&self) -> f64 {
@@ -267,7 +262,8 @@ mod tests {
 
     #[test]
     fn the_fixed_field_names_are_there() {
-        let json: serde_json::Value = serde_json::from_str(&report(1000).to_json()).unwrap();
+        let json: serde_json::Value =
+            serde_json::from_str(&serde_json::to_string(&report(1000)).unwrap()).unwrap();
         assert_eq!(json["records_per_s"], 500.0);
         assert_eq!(json["bytes_per_s"], 50_000.0);
         for field in ["p50", "p90", "p99", "p999", "max"] {
@@ -289,7 +285,8 @@ mod tests {
         assert_eq!((report.records_per_s, report.cpu_us_per_record), (0.0, 0.0));
         assert!(report.to_string().contains("not acked  3"));
         assert_eq!((report.series("records_per_s"), report.series("p50_us")), (vec![0.0], vec![]));
-        assert_eq!(serde_json::from_str::<Report>(&report.to_json()).unwrap().errors, 3);
+        let saved = serde_json::to_string(&report).unwrap();
+        assert_eq!(serde_json::from_str::<Report>(&saved).unwrap().errors, 3);
     }
 
     #[test]
