@@ -91,6 +91,8 @@ impl Guest {
             std::thread::current().id() == host
                 && lock(&own_task).as_ref().map(task::Waker::wake_by_ref).is_some()
         });
+        // A coroutine takes a closure of at most 1 KiB.
+        let body = Box::new(body);
         let body = Coroutine::with_stack(stack, move |host: &Yielder<Monotonic, Next>, until| {
             body(&GuestHandle { host, until: Cell::new(until), bell: own_bell, waker, is_dropped: dropped });
         });
