@@ -218,7 +218,10 @@ mod tests {
             pages.lines().map(str::trim).filter(|line| line.starts_with("tidelog ")).collect();
         assert!(commands.len() > 10, "{commands:?}");
         for command in commands {
-            let parsed = Cli::try_parse_from(command.split_whitespace().take_while(|word| *word != "#"));
+            let words = || command.split_whitespace().take_while(|word| *word != "#");
+            // Some recipes set `TIDELOG_CLUSTER`.
+            let parsed = Cli::try_parse_from(words())
+                .or_else(|_| Cli::try_parse_from(words().chain(["--cluster", "127.0.0.1:7100"])));
             assert!(parsed.is_ok(), "{command}: {:?}", parsed.err());
         }
     }
