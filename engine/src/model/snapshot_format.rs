@@ -456,6 +456,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "a search: `.ci/long` runs it"]
     fn every_flipped_bit_of_what_is_said_is_noticed() {
         let good = file(b"what the protocol knows", b"what the state machine knows");
         for bit in 0..good.len() * 8 {

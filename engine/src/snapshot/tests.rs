@@ -399,6 +399,7 @@ impl Script {
 }
 
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn power_lost_at_any_boundary_leaves_the_old_snapshot_or_the_new_one() {
     let world = World::new(5);
     let mut process = opened(&world, keep());

@@ -381,6 +381,7 @@ proptest! {
     /// Moves end one by one, in any order. A move changes its voters in one joint step, which needs a majority of both
     /// sets. So no order may lead from voters that survive a zone's loss to voters that do not.
     #[test]
+    #[ignore = "a search: `.ci/long` runs it"]
     fn the_loss_of_a_zone_leaves_a_majority_whenever_that_is_possible(
         zones in proptest::collection::vec(0u8..4, 6..9),
         replication in prop_oneof![Just(3usize), Just(5)],

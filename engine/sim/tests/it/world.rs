@@ -164,6 +164,7 @@ fn the_same_seed_is_the_same_run_and_another_is_not() {
 }
 
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn a_campaign_fires_every_fault_that_is_drawn() {
     // Damage and hangs happen only when injected.
     let ordered = ["misdirected write", "damage", "disk hang"];

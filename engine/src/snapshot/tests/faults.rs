@@ -59,6 +59,7 @@ fn with_a_snapshot(seed: u64) -> (World, Process, Vec<u64>) {
 /// entries that it does not cover are kept. The WAL continues unless its own write failed. The requester is told, and
 /// the next attempt succeeds.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn a_fault_at_every_operation_of_a_snapshot() {
     let (world, mut process, _) = with_a_snapshot(8);
     let from = world.disk_ops(1);

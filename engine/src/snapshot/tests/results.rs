@@ -6,6 +6,7 @@ use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
 /// A turn gives the state machines on the shard 4 MiB. Here more is committed in one turn, and the WAL fails in the same turn.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_result() {
     let mut between = 0;
     // Writes end in any order: in some of these worlds the one that fails is the last.

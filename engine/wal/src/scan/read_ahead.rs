@@ -337,6 +337,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "a search: `.ci/long` runs it"]
     fn views_are_the_files_bytes_wherever_they_lie() {
         let path = "/data/f";
         for seed in 1..=6 {

@@ -128,6 +128,7 @@ fn flipped_bits_are_named_and_healed() {
 /// Flips every single byte of a small WAL with a truncation, hard state, two epochs and several batches of several
 /// partitions.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn a_slice_of_all_flipped_bytes_is_survived() {
     let list = batches(&mut closed_wal(20));
     let mut seen = [0u64; 2];

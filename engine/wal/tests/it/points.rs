@@ -109,9 +109,9 @@ fn crash_opening(rig: &mut Rig, boundary: u64, moment: CrashPoint) -> bool {
 /// The WAL is crashed at each of its operations, and the following opening at each of its own. The next opening is
 /// crashed too: at every fifth operation after every second crash of the WAL, and otherwise at the same operation.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn a_slice_of_the_openings_of_a_long_log() {
-    // The first tier names no slice, and leaves more of the third crashes to `.ci/long`.
-    let (pairs, thin) = (2, if std::env::var_os("TIDELOG_TEST_SLICE").is_some() { 5 } else { 16 });
+    let (pairs, thin) = (2, 5);
     let boundaries = points().last().unwrap().boundary + 1;
     let (mut crashes, mut twice, mut longest) = (0u64, 0u64, 0);
     for (nth, boundary) in (0..boundaries).enumerate().skip(slice()).step_by(SLICES) {

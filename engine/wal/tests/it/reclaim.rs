@@ -174,6 +174,7 @@ fn has_room(rig: &mut Rig) -> bool {
 /// nothing is reclaimed before that batch is durable, even if it takes the last room, so that the older checkpoint
 /// remains if the newest is bad. A stuck WAL resumes when there is space again.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn what_goes_when_there_is_no_room_for_a_batch() {
     let (mut named_first, mut nowhere, mut stuck) = (0, 0, 0);
     for (hard_states, busy) in (20..90).flat_map(|hard_states| [(hard_states, false), (hard_states, true)]) {

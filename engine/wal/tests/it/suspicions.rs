@@ -76,6 +76,7 @@ fn batches(rig: &mut Rig) -> Vec<(String, u64, u64, u64, u64, bool)> {
 /// Power fails while copies are at the WAL's end, and the last batch or the one before it is damaged. The WAL opens,
 /// and opens again afterwards, whether or not the older copies still exist.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn a_slice_of_the_copies_at_the_logs_end_that_only_an_unproven_echo_names() {
     let stride = 23;
     let (mut struck, mut gone) = (0, 0);

@@ -284,7 +284,7 @@ fn thousands_of_logs_come_and_go_and_the_log_of_the_core_stays_short() {
 }
 
 #[test]
-#[ignore = "it takes a minute"]
+#[ignore = "it takes a minute: `.ci/long` runs it"]
 fn a_hundred_thousand_logs_leave_nothing_behind() {
     let mut cluster = Cluster::start(1, 3);
     let sizes = [(); 5].map(|()| {
@@ -298,7 +298,7 @@ fn a_hundred_thousand_logs_leave_nothing_behind() {
 }
 
 #[test]
-#[ignore = "it takes a minute"]
+#[ignore = "it takes a minute: `.ci/long` runs it"]
 fn a_log_is_created_at_once_beside_the_most_partitions() {
     let mut cluster = Cluster::start(1, 3);
     let creation = cluster.creation("wide", LogSpec { partitions: 65_435, ..LogSpec::default() });

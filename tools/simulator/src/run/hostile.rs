@@ -249,6 +249,7 @@ mod tests {
 
     /// Sends every repair and snapshot message, with out-of-range fields, to every role.
     #[test]
+    #[ignore = "a search: `.ci/long` runs it"]
     fn messages_of_repair_and_snapshots_harm_nobody() {
         let (mut to_leaders, mut to_followers) = (0, 0);
         for seed in 51..53 {

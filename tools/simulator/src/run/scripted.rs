@@ -322,6 +322,7 @@ fn a_committed_tail_waits_for_whoever_has_it() {
 }
 
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn what_nobody_keeps_holds_up_no_other_range() {
     // One entry is corrupted on every node, and two later ones on one node only.
     let (mut stage, (committed, gone)) = ScriptedRun::such_that(13..33, |stage| {
@@ -580,6 +581,7 @@ fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
 
 /// Whichever segment a node misses when it starts: the start is refused, or the damage is named.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn a_segment_that_is_gone_or_cut_short_is_missed() {
     let (mut stage, mut refusals) = (ScriptedRun::new(9), 0);
     for (round, blow) in

@@ -136,6 +136,7 @@ mod tests {
     /// Disks that hang now and then, each time for less than half the stall time-out, cost nobody the leadership.
     /// `TIDELOG_TEST_ROUNDS=10` makes ten minutes of it.
     #[test]
+    #[ignore = "a search: `.ci/long` runs it"]
     fn short_stalls_change_no_leader() {
         let (mut stalls, mut clusters) = (0, 0);
         for seed in 1..=2 * crate::run::rounds() {
