@@ -39,6 +39,7 @@ fn entries_that_come_during_a_call_form_one_batch_and_a_barrier_waits_for_it() {
 
 /// `close` waited for ever.
 #[test]
+#[ignore = "it waits for real time-outs: `.ci/long` runs it"]
 fn a_call_that_hangs_is_named_and_does_not_keep_the_node_from_ending() {
     let hangs = |call: &'static str| {
         let (dir, store) =

@@ -43,6 +43,7 @@ fn close_waits_though_another_thread_is_in_join() {
 /// Requests that are in the queue when the node ends, or that get there while it does: each is answered,
 /// whichever way it ends.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn what_is_queued_when_the_node_ends_is_answered() {
     let ends: [fn(Engine); 3] = [
         |engine| engine.close().unwrap(),

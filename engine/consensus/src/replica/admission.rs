@@ -487,6 +487,7 @@ pub(super) mod tests {
     }
 
     #[test]
+    #[ignore = "it takes long: `.ci/long` runs it"]
     fn a_full_table_has_room_again_when_sessions_expire_and_goes_on_forgetting_them() {
         let (mut replica, noop, mut effects) = leader();
         // This expiry is so short that all sessions get the same one.

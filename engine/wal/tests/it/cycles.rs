@@ -247,6 +247,7 @@ fn every_crash_point_of_writing_a_long_window_again() {
 /// An opening rewrites the previous epoch's tail, and its sync fails. The next opening in the same process can still
 /// read the copy. If power fails before that opening finishes, only the old segments have the tail.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn every_crash_point_of_an_opening_behind_one_that_was_not_confirmed() {
     // The last batch is the first one of a segment, and nothing proves it.
     let make = || {

@@ -77,6 +77,7 @@ fn struck(point: Point) -> Rig {
 }
 
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn a_slice_of_the_crash_points_of_a_long_log() {
     let points = points();
     let boundaries = points.last().unwrap().boundary + 1;
