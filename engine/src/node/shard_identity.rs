@@ -65,6 +65,10 @@ impl ShardIdentity {
             return Err(options.data_dir.refusal(why));
         };
         is_in_place(&found.identity, lies, options, options.shard)?;
+        if let Some(flaw) = &found.flaw {
+            let file = options.data_dir.file("identity", options.shard);
+            tracing::warn!(file = %file.display(), "{flaw}. The other copy is good, and the opening of the WAL writes both again. Check the disk");
+        }
         let Identity { incarnation, wal_epoch, openings, place, skip_eras, .. } = found.identity;
         if incarnation != node.incarnation && wal_epoch > 0 {
             let why = format!(

@@ -177,25 +177,34 @@ fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
     Ok(logs)
 }
 
-/// Returns the epoch that a shard's WAL began at the node's last start, from the shard's identity file, or 0 if that is
-/// unknown.
-fn last_epoch(io: &mut dyn Io, log: &Path, identity: Option<&Identity>) -> u64 {
+/// Like [`identity`], for the data directory of a WAL. Each shard has a file of its own, which gives the WAL's last epoch.
+fn identity_of_wal(io: &mut dyn Io, log: &Path) -> Result<Option<Result<IdentityFile, String>>, Failure> {
+    let Some(data_dir) = log.parent() else { return Ok(None) };
     let shard = log.file_name().and_then(|name| name.to_str()?.strip_prefix("shard-")?.parse().ok());
-    let node = identity.map_or(0, |identity| identity.wal_epoch);
-    let (Some(shard @ 1..), Some(data_dir)) = (shard, log.parent()) else { return node.into() };
-    let data_dir = if data_dir.as_os_str().is_empty() { Path::new(".") } else { data_dir };
-    let own = Identity::load_of(&mut Foreground::new(io), &DataDir::new(data_dir), ShardId(shard));
-    own.ok().flatten().map_or(0, |own| own.found.identity.wal_epoch.into())
+    let (mut node, shard) = match (identity(io, data_dir)?, shard) {
+        (Some(Ok(node)), Some(shard @ 1..)) => (node, ShardId(shard)),
+        (node, _) => return Ok(node),
+    };
+    let missing = || {
+        Err(format!(
+            "the identity file of shard {shard} is missing, so a node refuses to start. Restore the file"
+        ))
+    };
+    Ok(Some(identity_of_shard(io, data_dir, shard)?.unwrap_or_else(missing).map(|own| {
+        node.identity.wal_epoch = own.identity.wal_epoch;
+        node.flaw = own.flaw.or(node.flaw);
+        node
+    })))
 }
 
 /// Returns the settings for inspecting a WAL whose data directory has this identity.
-fn inspect_options(io: &mut dyn Io, log: &Path, found: Option<&IdentityFile>) -> InspectOptions {
+fn inspect_options(found: Option<&IdentityFile>) -> InspectOptions {
     let identity = found.map(|found| &found.identity);
     InspectOptions {
         cluster_tag: identity
             .and_then(|identity| identity.bootstrapped.as_ref())
             .map(|bootstrapped| bootstrapped.cluster.tag()),
-        epoch_min: last_epoch(io, log, identity),
+        epoch_min: identity.map_or(0, |identity| identity.wal_epoch.into()),
     }
 }
 
@@ -220,8 +229,16 @@ fn list(io: &mut dyn Io, dir: &Path) -> Result<Vec<String>, Failure> {
 /// # Errors
 /// If the file cannot be read for a reason other than damage, such as its permissions.
 fn identity(io: &mut dyn Io, data_dir: &Path) -> Result<Option<Result<IdentityFile, String>>, Failure> {
+    identity_of_shard(io, data_dir, ShardId(0))
+}
+
+fn identity_of_shard(
+    io: &mut dyn Io,
+    data_dir: &Path,
+    shard: ShardId,
+) -> Result<Option<Result<IdentityFile, String>>, Failure> {
     let data_dir = if data_dir.as_os_str().is_empty() { Path::new(".") } else { data_dir };
-    match Identity::load(&mut Foreground::new(io), &DataDir::new(data_dir)) {
+    match Identity::load_of(&mut Foreground::new(io), &DataDir::new(data_dir), shard) {
         Ok(loaded) => Ok(loaded.map(|loaded| Ok(loaded.found))),
         Err(EngineError::Io(error)) if error.kind != IoErrorKind::Device => Err(cannot_read(error)),
         Err(error) => Ok(Some(Err(error.to_string()))),

@@ -346,3 +346,30 @@ fn an_identity_with_one_good_copy() {
         cluster.verify(1).succeeded();
     }
 }
+
+#[test]
+fn the_identity_file_of_a_further_shard_is_verified() {
+    let mut cluster = Cluster::prepare(&Shape { nodes: 1, partitions: 2, ..Shape::default() });
+    cluster.place(1).edit("[node]\n", "[node]\nshards = 2\n");
+    cluster.start_all();
+    cluster.wait_leader(0);
+    cluster.wait_leader(1);
+    cluster.stop();
+    let path = cluster.place(1).data.join("identity-0001");
+    let finds = |cluster: &Cluster, said: &str| {
+        let verdict = cluster.verify(1);
+        assert!(verdict.code == 1 && verdict.stdout.contains(said), "{verdict:?}");
+    };
+    let mut bytes = std::fs::read(&path).expect("the file");
+    bytes[40] ^= 0x10;
+    std::fs::write(&path, bytes).expect("a file");
+    finds(&cluster, "the first of its two copies");
+    cluster.start_node(1);
+    cluster.node(1).wait_logged(&["identity-0001", "Check the disk"]);
+    cluster.stop();
+    cluster.verify(1).succeeded();
+    std::fs::write(&path, "").expect("a file");
+    finds(&cluster, "`identity-0001` is not valid");
+    std::fs::remove_file(&path).expect("it is removed");
+    finds(&cluster, "shard 1 is missing");
+}

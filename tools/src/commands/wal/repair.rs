@@ -14,7 +14,7 @@
 use super::backup::{Backup, list};
 use super::headers::{BadCopy, bad_copies, rewrite};
 use super::look::{Inspection, is_damage, look};
-use super::{RepairArgs, cannot_read, damaged_copy, identity, inspect_options, logs, open_io};
+use super::{RepairArgs, cannot_read, damaged_copy, identity_of_wal, inspect_options, logs, open_io};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer};
 use serde::Serialize;
@@ -37,10 +37,10 @@ pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
         None => args.dir.clone(),
     };
     let _lock = if args.apply { Some(hold(&data_dir)?) } else { None };
-    let identity = identity(io, &data_dir)?;
     let mut backup = None;
     let (mut printer, mut exit) = (Printer::new(), Exit::Done);
     for dir in dirs {
+        let identity = identity_of_wal(io, &dir)?;
         let mut plan = RepairPlan::make(io, &dir, identity.as_ref())?;
         if args.apply && !plan.steps.is_empty() {
             let parent = args.backup.as_deref().unwrap_or(&data_dir);
@@ -122,7 +122,7 @@ impl RepairPlan {
         dir: &Path,
         identity: Option<&Result<IdentityFile, String>>,
     ) -> Result<RepairPlan, Failure> {
-        let eyes = inspect_options(io, dir, identity.and_then(|found| found.as_ref().ok()));
+        let eyes = inspect_options(identity.and_then(|found| found.as_ref().ok()));
         let looked = look(io, dir, eyes);
         if let Some(error) = looked.unread() {
             return Err(cannot_read(error));

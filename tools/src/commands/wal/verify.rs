@@ -8,8 +8,8 @@
 use super::headers::{BadCopy, bad_copies};
 use super::look::{Inspection, look};
 use super::{
-    NO_IDENTITY, VerifyArgs, cannot_read, damaged_copy, identity, inspect_options, is_below, kind_name, logs,
-    open_io,
+    NO_IDENTITY, VerifyArgs, cannot_read, damaged_copy, identity_of_wal, inspect_options, is_below,
+    kind_name, logs, open_io,
 };
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer, about, count, ignore_broken_pipe};
@@ -22,12 +22,8 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
     let mut printer = Printer::new();
     let mut damaged = false;
     for dir in logs(io.as_mut(), &args.dirs)? {
-        let identity = match dir.parent() {
-            Some(data) => identity(io.as_mut(), data)?,
-            None => None,
-        };
-        let eyes =
-            inspect_options(io.as_mut(), &dir, identity.as_ref().and_then(|found| found.as_ref().ok()));
+        let identity = identity_of_wal(io.as_mut(), &dir)?;
+        let eyes = inspect_options(identity.as_ref().and_then(|found| found.as_ref().ok()));
         let looked = look(io.as_mut(), &dir, eyes);
         if let Some(error) = looked.unread() {
             return Err(cannot_read(error));
