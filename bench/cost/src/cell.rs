@@ -1,17 +1,34 @@
 //! A cell of the benchmark: a cluster and a load.
 
+use crate::machine::RecordCounter;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::Path;
 use tidelog::config::Config;
 use tidelog::internal::Options;
+use tidelog::{LogOptions, MachineFactory};
 use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
 
 /// Records in a round of the larger load.
 const MANY: u64 = 256;
 
+/// The log that takes the records. Its partitions have large ids, as those of every log but `default` do.
+pub(crate) const LOG: &str = "cost";
+
+/// What a cell's appends use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum AppendFeature {
+    Plain,
+    /// Each writer has its own session.
+    Session,
+    /// All writers have the same fence.
+    Fence,
+    /// A state machine gives each append a result.
+    Machine,
+}
+
 /// The load runs in rounds. Each writer appends one record, and the next round begins when all records are
-/// acknowledged. The records go to the partitions in turn.
+/// acknowledged. The records go to the partitions in turn. Without writers, a round is one empty turn of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CostCase {
     pub(crate) nodes: u64,
@@ -20,6 +37,7 @@ pub(crate) struct CostCase {
     pub(crate) payload_bytes: usize,
     /// The client's connections to each node.
     pub(crate) connections: u32,
+    pub(crate) feature: AppendFeature,
 }
 
 impl CostCase {
@@ -30,31 +48,31 @@ impl CostCase {
     pub(crate) const IN_PLACE: usize = LARGE_PAYLOAD_BYTES;
 
     pub(crate) fn all() -> Vec<CostCase> {
+        let base = CostCase {
+            nodes: 3,
+            partitions: 1,
+            writers: MANY,
+            payload_bytes: CostCase::SMALL,
+            connections: 1,
+            feature: AppendFeature::Plain,
+        };
         let mut cells = Vec::new();
         for nodes in [1, 3] {
+            cells.push(CostCase { nodes, writers: 0, ..base });
             for partitions in [1, 1000] {
                 for writers in [1, MANY] {
                     for payload_bytes in [CostCase::SMALL, CostCase::LARGE] {
-                        cells.push(CostCase { nodes, partitions, writers, payload_bytes, connections: 1 });
+                        cells.push(CostCase { nodes, partitions, writers, payload_bytes, ..base });
                     }
                 }
             }
-            cells.push(CostCase {
-                nodes,
-                partitions: 1,
-                writers: 16,
-                payload_bytes: CostCase::IN_PLACE,
-                connections: 1,
-            });
+            cells.push(CostCase { nodes, writers: 16, payload_bytes: CostCase::IN_PLACE, ..base });
+            for feature in [AppendFeature::Session, AppendFeature::Fence, AppendFeature::Machine] {
+                cells.push(CostCase { nodes, feature, ..base });
+            }
         }
         for payload_bytes in [CostCase::SMALL, CostCase::LARGE] {
-            cells.push(CostCase {
-                nodes: 3,
-                partitions: 1,
-                writers: MANY,
-                payload_bytes,
-                connections: MANY as u32,
-            });
+            cells.push(CostCase { payload_bytes, connections: MANY as u32, ..base });
         }
         cells
     }
@@ -66,6 +84,7 @@ impl CostCase {
     /// The sizes of the rounds before the count. They reach every partition and fill the log's cache.
     pub(crate) fn warm_up(self) -> impl Iterator<Item = u64> {
         let own = match (self.writers, self.payload_bytes) {
+            (0, _) => 1000, // until the last messages and writes have ended
             (1, _) => 120,
             (_, CostCase::SMALL) => 20,
             _ => 4,
@@ -76,12 +95,22 @@ impl CostCase {
 
     /// The counted rounds. Together with the warm-up they fit into one segment.
     pub(crate) fn rounds(self) -> u64 {
-        if self.writers == 1 { 200 } else { 8 }
+        if self.writers <= 1 { 200 } else { 8 }
     }
 
-    /// The counted records.
+    /// The counted records, or empty turns.
     pub(crate) fn records(self) -> u64 {
-        self.rounds() * self.writers
+        self.rounds() * self.writers.max(1)
+    }
+
+    pub(crate) fn log_options(self) -> LogOptions {
+        LogOptions::until_trimmed().partitions(self.partitions as u32)
+    }
+
+    pub(crate) fn machines(self) -> MachineFactory {
+        tidelog::machines(move |name| {
+            (self.feature == AppendFeature::Machine && name.log.as_str() == LOG).then_some(RecordCounter(0))
+        })
     }
 
     /// The configuration of node `id`. The log is as small as allowed, because valgrind also runs the set-up.
@@ -92,9 +121,8 @@ impl CostCase {
             .collect();
         let text = format!(
             "[node]\nid = {id}\ndata_dir = {dir:?}\ncreate = true\n\
-             [cluster]\nname = \"cost\"\npartitions = {}\nnodes = [{}]\n\
+             [cluster]\nname = \"cost\"\npartitions = 1\nnodes = [{}]\n\
              [wal]\nsegment_size = \"16MiB\"\n",
-            self.partitions,
             nodes.join(", ")
         );
         Config::parse(&text, "the cell").expect("the cell's configuration is valid")
@@ -111,7 +139,19 @@ pub(crate) fn options(config: &Config) -> Options {
 
 impl fmt::Display for CostCase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "n{}-p{}-w{}-{}B", self.nodes, self.partitions, self.writers, self.payload_bytes)?;
-        if self.connections > 1 { write!(f, "-c{}", self.connections) } else { Ok(()) }
+        write!(f, "n{}-p{}-w{}-", self.nodes, self.partitions, self.writers)?;
+        if self.writers == 0 {
+            return f.write_str("empty");
+        }
+        write!(f, "{}B", self.payload_bytes)?;
+        if self.connections > 1 {
+            write!(f, "-c{}", self.connections)?;
+        }
+        f.write_str(match self.feature {
+            AppendFeature::Plain => "",
+            AppendFeature::Session => "-session",
+            AppendFeature::Fence => "-fence",
+            AppendFeature::Machine => "-machine",
+        })
     }
 }

@@ -1,7 +1,7 @@
 //! Runs a cell in a process of its own under valgrind or strace, and reads the counts from their output.
 
 use crate::Result;
-use crate::cell::CostCase;
+use crate::cell::{AppendFeature, CostCase};
 use crate::meter::{COUNTED, UNCOUNTED};
 use crate::ring::MARK;
 use crate::simulated::STEADY_ROUNDS;
@@ -37,6 +37,19 @@ pub(crate) enum Tool {
 }
 
 impl Tool {
+    pub(crate) const ALL: [Tool; 4] = [Tool::Dhat, Tool::Callgrind, Tool::Strace, Tool::Allocator];
+
+    /// Whether the tool runs for a cell. A run takes seconds, so it must show something that no other run does.
+    pub(crate) fn watches(self, cell: CostCase) -> bool {
+        let is_usual = cell.payload_bytes == CostCase::LARGE && cell.connections == 1;
+        match self {
+            Tool::Callgrind => true,
+            Tool::Dhat => cell.partitions == 1 && cell.writers > 0 && cell.feature == AppendFeature::Plain,
+            Tool::Strace => is_usual && (cell.nodes == 1 || cell.partitions == 1),
+            Tool::Allocator => is_usual && cell.writers > 1,
+        }
+    }
+
     /// Counts a cell. The tool's own output stays in `dir`.
     pub(crate) fn count(self, cell: CostCase, dir: &Path) -> Result<Vec<Count>> {
         let of_all =

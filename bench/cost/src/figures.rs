@@ -99,9 +99,9 @@ impl Figures {
 
 impl fmt::Display for Figures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{HEAD}{:<16}{:<22}{:>10}{:>10}", "# count", "cell", "current", "best")?;
+        writeln!(f, "{HEAD}{:<16}{:<24}{:>10}{:>10}", "# count", "cell", "current", "best")?;
         for ((name, cell), Figure { current, best }) in &self.0 {
-            writeln!(f, "{name:<15} {cell:<21} {current:>10} {best:>9}")?;
+            writeln!(f, "{name:<15} {cell:<23} {current:>10} {best:>9}")?;
         }
         Ok(())
     }

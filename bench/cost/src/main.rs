@@ -8,6 +8,7 @@ mod cell;
 mod count;
 mod figures;
 mod load;
+mod machine;
 mod meter;
 mod ring;
 mod simulated;
@@ -105,15 +106,9 @@ fn check(write: bool) -> Result<bool> {
 
 /// Runs the cells on all cores, the largest first.
 fn count_all(dir: &Path) -> Result<Vec<(CostCase, Count)>> {
-    let mut jobs = Vec::new();
-    for cell in CostCase::all() {
-        jobs.extend([(cell, Tool::Dhat), (cell, Tool::Callgrind)]);
-        if cell.payload_bytes == CostCase::LARGE && cell.connections == 1 {
-            jobs.push((cell, Tool::Strace));
-            jobs.extend((cell.writers > 1).then_some((cell, Tool::Allocator)));
-        }
-    }
-    let jobs = Mutex::new(jobs);
+    let runs =
+        |cell| Tool::ALL.into_iter().filter(move |tool| tool.watches(cell)).map(move |tool| (cell, tool));
+    let jobs = Mutex::new(Vec::from_iter(CostCase::all().into_iter().flat_map(runs)));
     let next = || jobs.lock().expect("no worker panics with the lock").pop();
     let work = || -> Result<Vec<(CostCase, Count)>> {
         let mut all = Vec::new();
@@ -157,9 +152,9 @@ fn print_table(all: &[(CostCase, Count)]) {
     let mut names: Vec<&str> = all.iter().map(|(_, count)| count.name).collect();
     names.sort_unstable();
     names.dedup();
-    println!("{:<22}  {}", "for one record", names.join("  "));
+    println!("{:<24}  {}", "for one record", names.join("  "));
     for cell in CostCase::all() {
-        print!("{:<22}", cell.to_string());
+        print!("{:<24}", cell.to_string());
         for name in &names {
             let text = match all.iter().find(|(of, count)| *of == cell && count.name == *name) {
                 Some((_, count)) if count.repeats => rounded(count.value).to_string(),

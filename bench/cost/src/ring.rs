@@ -1,10 +1,12 @@
 //! A cell on the real ring, disk and loopback interface. This is the process that strace watches.
 
 use crate::cell::{CostCase, options};
-use crate::load::{EmbeddedLoad, RemoteLoad};
+use crate::load::{EmbeddedLoad, RemoteLoad, RemoteNodes};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::time::Duration;
 use tidelog_io::{BlockingIo, IoOptions, UringIo, Wait};
+use tidelog_testing::internal::BareClient;
 
 /// The process prints this line before and after each counted round.
 pub(crate) const MARK: &str = "round";
@@ -23,19 +25,34 @@ pub(crate) fn run(cell: CostCase, dir: &Path) {
         let mut node = EmbeddedLoad::open(cell, io, options(&config(1)));
         mark_rounds(cell, |records| node.round(records));
     } else {
-        let open = |id| tidelog_net::open(config(id)).unwrap_or_else(|error| panic!("{error}"));
+        let open = |id| {
+            tidelog_net::open_with(config(id), cell.machines()).unwrap_or_else(|error| panic!("{error}"))
+        };
         let nodes: Vec<_> = (1..=cell.nodes).map(open).collect();
         let io = BlockingIo::open(&IoOptions::small()).unwrap_or_else(|error| panic!("{error}"));
-        let mut client = RemoteLoad::new(cell, Box::new(io), addresses.clone());
-        mark_rounds(cell, |records| {
-            client.begin_round(records);
-            let mut wait = Wait::No;
-            while client.is_waiting() {
-                wait = client.turn(wait).map_or(Wait::Forever, Wait::Until);
-            }
-        });
+        let mut client = RemoteLoad::open(cell, Box::new(io), addresses.clone(), &mut ThreadedNodes);
+        mark_rounds(cell, |records| client.round(records, &mut ThreadedNodes));
         // A clean stop would hand over every partition, which only costs time.
         std::mem::forget(nodes);
+    }
+}
+
+/// Nodes that run on their own threads.
+struct ThreadedNodes;
+
+impl RemoteNodes for ThreadedNodes {
+    fn answer(&mut self, client: &mut BareClient) {
+        let mut wait = Wait::No;
+        while client.core.in_flight() > 0 {
+            wait = client.turn(wait).map_or(Wait::Forever, Wait::Until);
+        }
+    }
+
+    fn settle(&mut self, client: &mut BareClient) {
+        let until = client.io.clock().now.after(Duration::from_millis(200));
+        while client.io.clock().now < until {
+            client.turn(Wait::Until(until));
+        }
     }
 }
 
