@@ -5,6 +5,9 @@ pub trait Progress {
     /// Begins a stage of `steps` steps. It ends the stage before.
     fn stage(&self, title: &str, steps: u64);
 
+    /// Returns when the next round may begin.
+    fn wait_for_turn(&self) {}
+
     /// Counts one finished step. `result` is a few words about it.
     fn step(&self, result: &str);
 

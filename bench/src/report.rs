@@ -65,6 +65,12 @@ pub struct Report {
     pub cpu_servers_us_per_record: f64,
     /// Bytes written to the device per payload byte.
     pub disk_bytes_per_payload_byte: Option<f64>,
+    /// Bytes read from the device per payload byte.
+    pub disk_read_bytes_per_payload_byte: Option<f64>,
+    /// The gigabytes that the device would write in a day of this load.
+    pub written_gb_per_day: Option<f64>,
+    /// The share of the time in which the device had a request in flight.
+    pub disk_busy_percent: Option<f64>,
     /// Writes of the device per record.
     pub disk_writes_per_record: Option<f64>,
     /// Flushes of the device's cache.
@@ -144,6 +150,11 @@ impl Report {
             disk_bytes_per_payload_byte: usage
                 .disk
                 .map(|d| rounded(ratio(d.bytes_written as f64, payload_bytes), 3)),
+            disk_read_bytes_per_payload_byte: usage
+                .disk
+                .map(|d| rounded(ratio(d.bytes_read as f64, payload_bytes), 3)),
+            written_gb_per_day: usage.written_gb_per_day().map(|gb| rounded(gb, 1)),
+            disk_busy_percent: usage.disk.map(|d| ratio(d.busy_ms as f64 / 10.0, seconds).min(100.0).round()),
             disk_writes_per_record: usage.disk.map(|d| rounded(ratio(d.writes as f64, records), 4)),
             flushes: usage.disk.map(|d| d.flushes),
             batches,
@@ -236,9 +247,9 @@ impl Report {
 mod tests {
     use super::*;
     use crate::clock::Moment;
+    use crate::disk_use::DiskUse;
     use crate::usage::Usage;
     use core::time::Duration;
-    use tidelog_io::DeviceCounters;
 
     fn report(acked: u64) -> Report {
         let mut measured =
@@ -249,7 +260,13 @@ mod tests {
             elapsed: Duration::from_secs(2),
             process_cpu: Duration::from_millis(300),
             thread_cpu: Duration::from_millis(100),
-            disk: Some(DeviceCounters { writes: 50, bytes_written: 110_000, flushes: 50 }),
+            disk: Some(DiskUse {
+                writes: 50,
+                bytes_written: 110_000,
+                bytes_read: 30_000,
+                flushes: 50,
+                busy_ms: 500,
+            }),
             ..Usage::default()
         };
         measured.errors = Errors { busy: 1, unsent: 2, ..Errors::default() };
@@ -272,6 +289,9 @@ mod tests {
         assert_eq!((&json["errors"], &json["flushes"]), (&3.into(), &50.into()));
         assert_eq!(json["cpu_us_per_record"], 300.0);
         assert_eq!(json["disk_bytes_per_payload_byte"], 1.1);
+        assert_eq!(json["disk_read_bytes_per_payload_byte"], 0.3);
+        assert_eq!(json["written_gb_per_day"], 4.8);
+        assert_eq!(json["disk_busy_percent"], 25.0);
         assert_eq!(json["records_per_batch"], 20.0);
         assert_eq!(json["rounds"][0]["records_per_s"], 500.0);
         for field in ["device", "profile", "host", "build", "settings", "percentiles", "timeline", "marks"] {

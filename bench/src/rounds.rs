@@ -3,7 +3,7 @@
 //! A round measures the raw device, warms up, and measures the load. The speed of a disk changes from minute to minute,
 //! so each figure is kept for each round.
 
-use crate::clock::Moment;
+use crate::clock::{self, Moment};
 use crate::device::Device;
 use crate::error::BenchError;
 use crate::host::Host;
@@ -11,17 +11,22 @@ use crate::load::{LoadDriver, Measurements, Pace, Target};
 use crate::progress::{Progress, Silent};
 use crate::report::{Mark, Report, Round, Shape, Workload, number, rounded};
 use crate::results::write_whole;
+use crate::reuse::ReuseWatch;
 use crate::site::{Site, SystemUnderTest, shards};
 use crate::slow::{SlowBatches, SlowProbe};
 use crate::usage::Meter;
+use crate::workplace::WorkDir;
 use core::time::Duration;
 use std::collections::BTreeMap;
 use std::path::Path;
+use tidelog_types::limits::PAGE_BYTES;
 
 /// Most rounds of a run.
 pub const ROUNDS_MAX: u32 = 1000;
 /// A run that waits for a segment roll has at most this many times its rounds.
 const LONGER_MAX: u32 = 6;
+/// The time between two looks at the segments, while a run waits for their reuse.
+const SETTLE_STEP: Duration = Duration::from_millis(100);
 /// Cores of other processes above which a report warns.
 pub(crate) const OTHER_CORES_MAX: f64 = 0.45;
 
@@ -34,6 +39,9 @@ pub struct Run<'a> {
     pub seconds: f64,
     /// The unmeasured warm-up of each round, in seconds.
     pub warm_seconds: f64,
+    /// Before the first round, appends run until the WALs reuse segments, but for at most this many seconds. This
+    /// applies only to nodes that the run starts.
+    pub settle_seconds: f64,
     /// The number of rounds.
     pub rounds: u32,
     /// Whether a run of appends adds rounds until it has filled a segment, up to six times as many.
@@ -102,6 +110,7 @@ impl<'a> Run<'a> {
             site,
             seconds: measure.as_secs_f64(),
             warm_seconds: warm.as_secs_f64(),
+            settle_seconds: 0.0,
             rounds: 1,
             until_roll: false,
             device: false,
@@ -116,7 +125,7 @@ impl<'a> Run<'a> {
         if !(self.seconds > 0.0 && self.seconds <= 86_400.0) {
             return wrong("the measured time must be more than 0 and at most 86400 s");
         }
-        if !(0.0..=3600.0).contains(&self.warm_seconds) {
+        if ![self.warm_seconds, self.settle_seconds].iter().all(|time| (0.0..=3600.0).contains(time)) {
             return wrong("the warm-up must be 0 to 3600 s");
         }
         if !(1..=ROUNDS_MAX).contains(&self.rounds) {
@@ -140,10 +149,12 @@ impl<'a> Run<'a> {
         let rolls = workload == Workload::Append && subject.is_some();
         let mut slow_batches = SlowBatches::default();
         let lacks_roll = |all: &Measurements| rolls && !self.fills_a_segment(all, &shape);
+        let lacks_reuse = workload == Workload::Append && !self.settle(&shape, subject, &mut round)?;
         for done in 0..(self.rounds * LONGER_MAX).min(ROUNDS_MAX) {
             if done >= self.rounds && !(self.until_roll && lacks_roll(&all)) {
                 break;
             }
+            self.progress.wait_for_turn();
             // The device has 18 cells.
             let cell = (whole / self.rounds / 40).min(Duration::from_millis(100));
             let sample = device.as_mut().map(|device| device.round(cell)).transpose()?;
@@ -172,13 +183,40 @@ impl<'a> Run<'a> {
             slow_batches,
             ..Report::new(workload, name.to_owned(), shape, &all)
         };
-        report.notes = notes(&report, misses_roll);
+        report.notes = notes(&report, misses_roll, lacks_reuse);
         if let Some(path) = self.latency_log {
             let mut log = Vec::new();
             all.latencies.write_log(&mut log, &report.to_string())?;
             write_whole(path, &log)?;
         }
         Ok(report)
+    }
+
+    /// Runs the load until as many WALs as there are nodes reuse segments. Returns `false` if the time does not suffice.
+    ///
+    /// A faster load would not do: the size of the batches decides how segments are prepared, and whether they are compacted.
+    fn settle(
+        &self,
+        shape: &Shape,
+        subject: Option<&SystemUnderTest>,
+        round: &mut impl FnMut(&mut Span) -> Result<(), BenchError>,
+    ) -> Result<bool, BenchError> {
+        let Some(config) = self.site.config().filter(|_| self.settle_seconds > 0.0) else { return Ok(true) };
+        // At best each record is a batch of its own. A slow open loop cannot fill two segments even then.
+        let bytes_max =
+            |rate: f64| rate * self.settle_seconds * (shape.payload_bytes + 2 * PAGE_BYTES) as f64;
+        if shape.offered_per_s.is_some_and(|rate| bytes_max(rate) < 2.0 * config.wal.segment_size as f64) {
+            return Ok(false);
+        }
+        let (dir, mut watch) = (WorkDir::path_below(&config.node.data_dir), ReuseWatch::default());
+        let until = clock::now().after(Duration::from_secs_f64(self.settle_seconds));
+        while watch.scan(&dir) < shape.nodes.unwrap_or(1) as usize {
+            if clock::now() >= until {
+                return Ok(false);
+            }
+            Run::once(self.site, Duration::ZERO, SETTLE_STEP).span(subject, SlowProbe::default(), round)?;
+        }
+        Ok(true)
     }
 
     /// Runs the load of one round.
@@ -215,7 +253,7 @@ impl<'a> Run<'a> {
         let records = all.acked * tidelog_types::record::record_bytes(shape.payload_bytes, false) as u64;
         // A batch takes at least a page, and has at most one record of each writer.
         let batches = all.batches.or_else(|| all.acked.checked_div(shape.writers?.into()));
-        let pages = batches.unwrap_or(0) * tidelog_types::limits::PAGE_BYTES as u64;
+        let pages = batches.unwrap_or(0) * PAGE_BYTES as u64;
         self.site
             .config()
             .is_none_or(|config| records.max(pages) >= config.wal.segment_size * u64::from(shards(config)))
@@ -233,13 +271,14 @@ fn summary(round: &Round) -> String {
 }
 
 /// Returns the caveats of a report.
-fn notes(report: &Report, misses_roll: bool) -> Vec<String> {
+fn notes(report: &Report, misses_roll: bool, lacks_reuse: bool) -> Vec<String> {
     let busy = format!("others kept {:.2} cores busy: measure again on a quiet machine", report.other_cores);
     let in_memory = matches!(report.host.filesystem.as_deref(), Some("tmpfs" | "ramfs"));
     let notes = [
         (report.build.optimised == Some(false), "this build is not optimised: build with --release"),
         (in_memory, "the directory is in memory, so nothing was durable"),
         (report.other_cores > OTHER_CORES_MAX, busy.as_str()),
+        (lacks_reuse, "the rounds began before the WAL reused a segment: raise --settle"),
         (
             misses_roll,
             "the measured records fill less than one segment, so a segment roll may be missing from the figures",

@@ -8,14 +8,15 @@ use crate::slow::StatusSource;
 use crate::workplace::WorkDir;
 use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::Path;
-use tidelog::config::{self, Config};
+use tidelog::config::{self, Config, InitialMember};
 use tidelog::internal::Options;
 use tidelog::internal::space::SpaceRequirement;
 use tidelog::{Cluster, Engine, LogOptions, Partition};
 use tidelog_net::Client;
 use tidelog_net::ClientOptions;
-use tidelog_types::{Address, NodeId, PartitionId};
+use tidelog_types::{Address, NodeId};
 
 /// The least that a partition keeps. With less, the trimming would be the load.
 const KEPT_BYTES_MIN: u64 = 256 << 10;
@@ -136,13 +137,17 @@ impl<'a> Site<'a> {
         let options = needs.retention_bytes().into_iter().fold(options, LogOptions::retention_bytes);
         let subject = match *self {
             Site::Embedded(config) => {
-                let (workplace, config) = prepare(config, 1, needs)?;
+                let (workplace, mut config) = prepare(config, 1, needs)?;
+                config.cluster.partitions = 1;
                 let engine = Engine::open(config)?;
-                // The partitions of the log `default` have the ids from 0 on.
-                let ids = (0..u64::from(needs.partitions)).map(PartitionId);
+                let log = engine
+                    .cluster()
+                    .create_log("bench", options)
+                    .wait()
+                    .map_err(cannot("create the log of the run"))?;
                 SystemUnderTest {
                     cluster: engine.cluster(),
-                    partitions: ids.map(|id| engine.partition_by_id(id)).collect(),
+                    partitions: log.partitions().collect(),
                     options: ClientOptions::at(Vec::new()),
                     replicas: None,
                     servers: Vec::new(),
@@ -176,6 +181,26 @@ impl<'a> Site<'a> {
 /// Returns the number of shards of a new node.
 pub fn shards(config: &Config) -> u32 {
     Options::from(config).shards_of_new()
+}
+
+/// Gives the configuration of a single node the defaults of a cluster of `nodes`. Keys that were set keep their values.
+///
+/// # Errors
+/// If the configuration refuses a default.
+pub fn use_cluster_defaults(config: &mut Config, nodes: u32) -> Result<(), BenchError> {
+    let mut cluster = config.clone();
+    let member = |id: u32| InitialMember::new(NodeId(id.into()), vec![SocketAddr::from(([127, 0, 0, 1], 0))]);
+    cluster.cluster.nodes = (1..=nodes).map(member).collect();
+    // Setting any key derives the defaults again.
+    cluster.set("cluster.name", &config.cluster.name)?;
+    for key in config::keys().iter().filter(|key| !matches!(key.section(), "node" | "cluster")) {
+        if let Some(value) = cluster.get(key.name)
+            && config.get(key.name).as_ref() != Some(&value)
+        {
+            config.set(key.name, &value)?;
+        }
+    }
+    Ok(())
 }
 
 /// Creates the directory for `nodes` nodes, and returns it with the configuration that uses it.
@@ -249,5 +274,19 @@ impl SystemUnderTest {
     /// Stops the nodes of the run, and removes their files.
     pub(crate) fn close(self) -> Result<(), BenchError> {
         Ok(self.engine.as_ref().map_or(Ok(()), Engine::close)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn three_nodes_get_a_cluster_s_defaults_unless_a_key_was_set() {
+        let mut config = Config::single("data");
+        config.set("io.registered_memory", "32MiB").unwrap();
+        use_cluster_defaults(&mut config, 3).unwrap();
+        let config = config.checked().unwrap();
+        assert_eq!((config.wal.cache, config.io.registered_memory), (64 << 20, 32 << 20));
     }
 }

@@ -18,6 +18,7 @@ mod tests;
 pub use outcome::{Attempt, Conclusion, PROFILE_HEAD, RaceOutcome, TuneResult};
 
 use crate::clock::{self, Moment};
+use crate::compare::Row;
 use crate::error::BenchError;
 use crate::progress::Progress;
 use crate::report::Report;
@@ -73,6 +74,14 @@ impl Goal {
 enum Loop {
     Open,
     Closed,
+}
+
+impl Loop {
+    /// Returns the bytes a day beside the latency, if the device counts them. They are shown, and decide nothing.
+    fn written(self, turns: &[[Report; 2]]) -> Option<Row> {
+        let row = Row::of_turns("written_gb_per_day", turns, search::CONFIRMATION_ALPHA);
+        (self == Loop::Open && row.a > 0.0).then_some(row)
+    }
 }
 
 /// The options of a search.

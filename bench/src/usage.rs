@@ -5,12 +5,13 @@
 //! others were meanwhile.
 
 use crate::clock::{self, Moment};
+use crate::disk_use::DiskUse;
 use crate::slow::SlowProbe;
 use core::time::Duration;
 use std::fs;
 use std::path::Path;
 use tidelog::Engine;
-use tidelog_io::{Device, DeviceCounters, Storage};
+use tidelog_io::{Device, Storage};
 
 /// Reads the counters.
 #[derive(Debug)]
@@ -30,7 +31,7 @@ pub struct UsageSample {
     /// By server, so that one that is killed does not hide the time of the others.
     servers_cpu: Vec<Duration>,
     machine_cpu: Duration,
-    disk: Option<DeviceCounters>,
+    disk: Option<DiskUse>,
 }
 
 /// The resources used between two readings, or during several such spans.
@@ -47,7 +48,7 @@ pub struct Usage {
     /// Processor time of all other processes on the machine.
     pub other_cpu: Duration,
     /// The device's counters, or `None` if the device is not known.
-    pub disk: Option<DeviceCounters>,
+    pub disk: Option<DiskUse>,
 }
 
 impl Meter {
@@ -77,7 +78,7 @@ impl Meter {
             thread_cpu: clock::thread_cpu(),
             servers_cpu: self.servers.iter().map(|pid| process_cpu_of(*pid)).collect(),
             machine_cpu: fs::read_to_string("/proc/stat").map_or(Duration::ZERO, |t| machine_cpu(&t)),
-            disk: self.disk.as_ref().and_then(Device::counters),
+            disk: self.disk.as_ref().and_then(DiskUse::of),
         }
     }
 }
@@ -96,11 +97,7 @@ impl UsageSample {
             thread_cpu: self.thread_cpu.saturating_sub(before.thread_cpu).min(process_cpu),
             servers_cpu,
             other_cpu: machine_cpu.saturating_sub(process_cpu + servers_cpu),
-            disk: self.disk.zip(before.disk).map(|(now, then)| DeviceCounters {
-                writes: now.writes.saturating_sub(then.writes),
-                bytes_written: now.bytes_written.saturating_sub(then.bytes_written),
-                flushes: now.flushes.saturating_sub(then.flushes),
-            }),
+            disk: self.disk.zip(before.disk).map(|(now, then)| now.combine(then, u64::saturating_sub)),
         }
     }
 }
@@ -116,13 +113,14 @@ impl Usage {
         self.other_cpu += other.other_cpu;
         self.disk = match (self.disk, other.disk) {
             (None, disk) if first => disk,
-            (Some(a), Some(b)) => Some(DeviceCounters {
-                writes: a.writes + b.writes,
-                bytes_written: a.bytes_written + b.bytes_written,
-                flushes: a.flushes + b.flushes,
-            }),
+            (Some(a), Some(b)) => Some(a.combine(b, u64::saturating_add)),
             _ => None,
         };
+    }
+
+    /// The gigabytes that the device would write in a day at this rate.
+    pub fn written_gb_per_day(&self) -> Option<f64> {
+        self.disk.map(|disk| ratio(disk.bytes_written as f64 / 1e9 * 86_400.0, self.elapsed.as_secs_f64()))
     }
 
     /// Cores' worth of processor time that others used.
@@ -167,7 +165,9 @@ mod tests {
 
     #[test]
     fn spans_add_up_and_an_unknown_device_stays_unknown() {
-        let disk = |n| Some(DeviceCounters { writes: n, bytes_written: 10 * n, flushes: n });
+        let disk = |n| {
+            Some(DiskUse { writes: n, bytes_written: 10 * n, bytes_read: 3 * n, flushes: n, busy_ms: 2 * n })
+        };
         let span = |n, disk| Usage {
             elapsed: Duration::from_secs(1),
             process_cpu: Duration::from_secs(n),

@@ -15,7 +15,7 @@ impl WorkDir {
     pub(crate) fn new(dir: &Path, needed_bytes: u64) -> Result<WorkDir, BenchError> {
         let failed =
             |source| BenchError::File { what: "cannot create a directory in", path: dir.into(), source };
-        let workplace = WorkDir { path: dir.join(format!("bench-{}.data", std::process::id())) };
+        let workplace = WorkDir { path: WorkDir::path_below(dir) };
         // A killed process with the same id may have left this directory behind.
         drop(fs::remove_dir_all(&workplace.path));
         fs::create_dir_all(dir).map_err(failed)?;
@@ -25,6 +25,11 @@ impl WorkDir {
         }
         fs::create_dir(&workplace.path).map_err(failed)?;
         Ok(workplace)
+    }
+
+    /// Returns the path that this process uses below `dir`.
+    pub(crate) fn path_below(dir: &Path) -> PathBuf {
+        dir.join(format!("bench-{}.data", std::process::id()))
     }
 
     pub(crate) fn path(&self) -> &Path {

@@ -27,6 +27,9 @@ pub struct Round {
     pub cpu_us_per_record: f64,
     /// Cores that other processes kept busy.
     pub other_cores: f64,
+    /// The gigabytes that the device would write in a day of this load.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub written_gb_per_day: Option<f64>,
     /// The raw device just before this round.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<DeviceSample>,
@@ -61,13 +64,14 @@ impl Round {
             errors: measured.errors.total(),
             cpu_us_per_record: rounded(ratio(cpu.as_secs_f64() * 1e6, records), 3),
             other_cores: rounded(usage.other_cores(), 2),
+            written_gb_per_day: usage.written_gb_per_day().map(|gb| rounded(gb, 1)),
             device: None,
             figures: BTreeMap::new(),
         }
     }
 
     /// Returns a figure by its name: `records_per_s`, `p50_us`, `p90_us`, `p99_us`, `p999_us`, `max_us`,
-    /// `cpu_us_per_record`, or one of [`Round::figures`].
+    /// `cpu_us_per_record`, `written_gb_per_day`, or one of [`Round::figures`].
     pub fn figure(&self, name: &str) -> Option<f64> {
         Some(match name {
             "records_per_s" => self.records_per_s,
@@ -77,6 +81,7 @@ impl Round {
             "p999_us" => self.latency_us.p999,
             "max_us" => self.latency_us.max,
             "cpu_us_per_record" => self.cpu_us_per_record,
+            "written_gb_per_day" => self.written_gb_per_day?,
             own => *self.figures.get(own)?,
         })
     }

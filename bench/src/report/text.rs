@@ -78,6 +78,9 @@ impl Report {
                 l.p50, l.p90, l.p99, l.p999, l.max
             )?;
         }
+        if let Some(gb) = self.written_gb_per_day {
+            writeln!(f, "  writes     {} GB a day at this load", number(gb))?;
+        }
         writeln!(
             f,
             "  cpu µs/rec {:.2} (load generator {:.2}, servers {:.2}); others kept {:.2} cores busy",
@@ -87,7 +90,12 @@ impl Report {
             self.other_cores
         )?;
         if let (Some(amplification), Some(flushes)) = (self.disk_bytes_per_payload_byte, self.flushes) {
-            write!(f, "  device     {amplification:.2} bytes written per payload byte, {flushes} flushes")?;
+            write!(f, "  device     {amplification:.2} bytes written per payload byte")?;
+            if let (Some(read), Some(busy)) = (self.disk_read_bytes_per_payload_byte, self.disk_busy_percent)
+            {
+                write!(f, " and {read:.2} read, {busy} % busy")?;
+            }
+            write!(f, ", {flushes} flushes")?;
             match self.records_per_batch {
                 Some(records) => writeln!(f, ", {records:.1} records a batch")?,
                 None => writeln!(f)?,

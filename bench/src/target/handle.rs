@@ -16,8 +16,8 @@ use std::task::Wake;
 use std::thread::Thread;
 use tidelog::{Appended, Error, Offsets, Partition, Pending, Writer};
 
-/// Starts the append of a record.
-type Start<T> = Box<dyn FnMut(Bytes) -> Result<Pending<T>, Error>>;
+/// Starts the append of a record, which comes with its tag.
+type Start<T> = Box<dyn FnMut(u64, Bytes) -> Result<Pending<T>, Error>>;
 
 /// Appends whose answers are futures.
 pub struct HandleTarget<T> {
@@ -64,10 +64,17 @@ impl Wake for SlotWaker {
 }
 
 impl HandleTarget<Appended> {
-    /// Appends to `partitions` in turn. The thread that calls this is the one that drives the load.
-    pub fn of_partitions(partitions: Vec<Partition>) -> Self {
+    /// Appends to `partitions` in turn. The writers are spread over `lanes` connections to each node. The thread that
+    /// calls this is the one that drives the load.
+    pub fn of_partitions(partitions: Vec<Partition>, lanes: u32) -> Self {
         let mut partitions = Rotation::new(partitions);
-        HandleTarget::new(Box::new(move |payload| Ok(partitions.next().append(payload))))
+        HandleTarget::new(Box::new(move |tag, payload| {
+            Ok(match lanes {
+                0 | 1 => partitions.next().append(payload),
+                // The low half of a tag is the writer.
+                _ => partitions.next().on_lane(tag as u32 % lanes).append(payload),
+            })
+        }))
     }
 }
 
@@ -75,7 +82,7 @@ impl HandleTarget<Offsets> {
     /// Sends through `writers` in turn. The thread that calls this is the one that drives the load.
     pub fn of_writers(writers: Vec<Writer>) -> Self {
         let mut writers = Rotation::new(writers);
-        HandleTarget::new(Box::new(move |payload| writers.next().try_send(payload)))
+        HandleTarget::new(Box::new(move |_, payload| writers.next().try_send(payload)))
     }
 }
 
@@ -117,7 +124,7 @@ impl<T> HandleTarget<T> {
 
 impl<T> Target for HandleTarget<T> {
     fn submit(&mut self, tag: u64, payload: Bytes) {
-        let answer = match (self.start)(payload) {
+        let answer = match (self.start)(tag, payload) {
             Ok(answer) => answer,
             Err(error) => return self.done.push(RecordResult { tag, outcome: outcome_of(&error) }),
         };

@@ -1,7 +1,6 @@
 //! The targets of a load: an engine in this process in several ways of use, a cluster over the network, and
 //! readers of either.
 
-mod cluster;
 mod handle;
 mod inline;
 mod queue;
@@ -9,7 +8,6 @@ mod reads;
 mod tails;
 mod threads;
 
-pub use cluster::{ClusterOptions, ClusterTarget};
 pub use handle::HandleTarget;
 pub use inline::InlineTarget;
 pub use queue::QueueTarget;

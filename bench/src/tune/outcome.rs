@@ -96,7 +96,7 @@ impl TuneResult {
         for (&kind, report) in options.goal.loops().iter().zip(first) {
             let same = [[report.clone(), report.clone()]];
             let row = |figure: &&str| Row::of_turns(figure, &same, CONFIRMATION_ALPHA);
-            figures.extend(options.goal.figures(kind).iter().map(row));
+            figures.extend(options.goal.figures(kind).iter().map(row).chain(kind.written(&same)));
         }
         let Report { host, build, .. } = first[0].clone();
         let debug = "this is a debug build: tune with `cargo build --release`";

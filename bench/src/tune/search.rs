@@ -179,6 +179,7 @@ impl<'a> Search<'a> {
         let pairs = (left.div_duration_f64(cost) as usize).clamp(CONFIRMATION_MIN, CONFIRMATION_MAX);
         self.progress.stage("confirming the winners in new rounds", (pairs * loads.len()) as u64);
         let (mut rows, mut gained, mut others) = (Vec::new(), false, Vec::new());
+        let mut written = Vec::new();
         for (kind, load, steady) in loads {
             let mut turns = Vec::new();
             for _ in 0..pairs {
@@ -195,6 +196,7 @@ impl<'a> Search<'a> {
                     .push(format!("the rounds for {figure} were too short to show the reuse of segments"));
             }
             rows.extend(found);
+            written.extend(kind.written(&turns));
             others.extend(turns.iter().flatten().map(|report| report.other_cores));
         }
         if let Some(busy) = Spread::of(&others).filter(|busy| busy.median > OTHER_CORES_MAX) {
@@ -208,6 +210,7 @@ impl<'a> Search<'a> {
             true => Conclusion::Gain,
             false => Conclusion::WithinNoise,
         };
+        rows.extend(written);
         tuned.conclude(conclusion, pairs, rows);
         Ok(())
     }

@@ -5,14 +5,14 @@ use crate::baseline::{self, Baseline};
 use crate::clock;
 use crate::error::BenchError;
 use crate::load::{LoadDriver, Outcome, Pace, RecordResult, Target};
+use crate::own_log::connect;
 use crate::payload::Stamp;
 use crate::report::{Report, Shape, Workload};
 use crate::rounds::{Run, shape};
 use crate::site::{LogRequirements, Site, SystemUnderTest, prepare, shards};
-use crate::target::{ClusterOptions, ClusterTarget, HandleTarget, InlineTarget, QueueTarget, ThreadsTarget};
+use crate::target::{HandleTarget, InlineTarget, QueueTarget, ThreadsTarget};
 use crate::workplace::WorkDir;
 use core::time::Duration;
-use tidelog::Partition;
 use tidelog::config::Config;
 
 /// A record that a cluster does not answer in this time counts as unknown.
@@ -25,7 +25,7 @@ const CONNECTIONS: u32 = 4;
 /// The way by which records reach the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AppendPath {
-    /// Single appends: futures of one thread for a node in this process, and a client on that thread otherwise.
+    /// Single appends: futures of one thread, from a node in this process or from a client.
     Appends,
     /// A [`Writer`](tidelog::Writer) for each partition.
     Writer,
@@ -94,6 +94,8 @@ impl Append {
             let (workplace, mut target) = self.open_alone(config, needs)?;
             wait_ready(&mut *target, self.payload_bytes)?;
             let load = (Workload::Append, self.name(), shape);
+            // A baseline has no segments.
+            let run = if self.way == AppendPath::Inline { *run } else { Run { settle_seconds: 0.0, ..*run } };
             let report = run.measure(load, None, |span| span.drive(&mut driver, &mut *target))?;
             target.close()?;
             drop(workplace);
@@ -121,6 +123,9 @@ impl Append {
         let wrong = |what: &str| Err(BenchError::Options(what.to_owned()));
         if !(1..=tidelog_types::limits::PARTITIONS_MAX).contains(&self.partitions.into()) {
             return wrong("a log has 1 to 65536 partitions");
+        }
+        if self.connections == Some(0) {
+            return wrong("a client needs a connection to each node");
         }
         match (self.way, self.pace, site) {
             (AppendPath::Threads, Pace::Open { .. }, _) => {
@@ -188,15 +193,13 @@ impl Append {
         let mut target: Box<dyn Target> = match self.way {
             AppendPath::Writer => Box::new(writers(subject, self.pace, self.payload_bytes)?),
             AppendPath::Queue => Box::new(QueueTarget::new(&subject.cluster, partitions, in_flight_max)),
-            _ if subject.engine.is_some() => Box::new(HandleTarget::of_partitions(partitions)),
-            _ => Box::new(ClusterTarget::open(&ClusterOptions {
-                client: subject.options.clone(),
-                connections: self.connections(),
-                partitions: partitions.iter().map(Partition::id).collect(),
-                in_flight_max,
-                payload_bytes: self.payload_bytes,
-                timeout: TIMEOUT,
-            })?),
+            _ if subject.engine.is_some() => Box::new(HandleTarget::of_partitions(partitions, 1)),
+            _ => {
+                let client = connect(&subject.options.clone().connections_per_node(self.connections()))?;
+                let own =
+                    partitions.iter().map(|partition| client.partition_by_id(partition.id()).within(TIMEOUT));
+                Box::new(HandleTarget::of_partitions(own.collect(), self.connections()))
+            }
         };
         wait_ready(&mut *target, self.payload_bytes)?;
         Ok(target)

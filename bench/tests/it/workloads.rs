@@ -88,16 +88,31 @@ fn an_inline_node_in_several_rounds_beside_the_device_and_through_a_file() {
 fn a_run_that_waits_for_a_roll_is_bounded_and_says_what_it_lacks() {
     let ((_dir, config), logs) = (small(), tempfile::tempdir().unwrap());
     let log = logs.path().join("latency.hlog");
-    let run =
-        Run { until_roll: true, seconds: 0.04, latency_log: Some(&log), ..short(Site::Embedded(&config)) };
+    let run = Run {
+        until_roll: true,
+        settle_seconds: 1.0,
+        seconds: 0.04,
+        latency_log: Some(&log),
+        ..short(Site::Embedded(&config))
+    };
     let pace = Pace::Open { per_second: 500.0, spacing: Spacing::Uniform, in_flight_max: 1000 };
     let report = measure(run, |run| Append { pace, ..CLOSED }.run(run));
     assert!(
         report.rounds.len() == 6 && report.notes.iter().any(|note| note.contains("less than one segment")),
         "{report}"
     );
+    assert!(report.notes.iter().any(|note| note.contains("before the WAL reused")), "{report}");
     assert!(report.due.unwrap() >= 6 * 19, "every record is counted, whether it was fast or slow: {report}");
     assert!(std::fs::read_to_string(&log).unwrap().lines().filter(|line| line.contains("HIST")).count() >= 6);
+}
+
+#[test]
+fn the_rounds_begin_when_the_wal_reuses_segments() {
+    let (_dir, config) = small();
+    let run = Run { settle_seconds: 120.0, ..short(Site::Embedded(&config)) };
+    let report =
+        measure(run, |run| Append { payload_bytes: 64 << 10, keep_bytes: 1 << 20, ..CLOSED }.run(run));
+    assert!(!report.notes.iter().any(|note| note.contains("before the WAL reused")), "{report}");
 }
 
 #[test]

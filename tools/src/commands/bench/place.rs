@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use std::cell::RefCell;
 use std::path::PathBuf;
 use tidelog::config::{self, Config};
-use tidelog_bench::site::{Launcher, Processes};
+use tidelog_bench::site::{Launcher, Processes, use_cluster_defaults};
 use tidelog_bench::{BenchError, OwnLog, Site};
 use tidelog_launcher::{ClusterError, LocalCluster};
 use tidelog_net::ClientOptions;
@@ -58,7 +58,8 @@ impl DeploymentArgs {
     pub(super) fn open(&self, processes: Option<u32>) -> Result<Deployment<'_>, Failure> {
         let mut undo = Vec::from_iter(self.dir.clone().map(interrupted::clean_up_guard).transpose()?);
         if let (Some(dir), []) = (&self.dir, &self.cluster[..]) {
-            let (config, processes) = (Box::new(self.node.config(dir, 1)?), self.nodes.or(processes));
+            let (mut config, processes) = (Box::new(self.node.config(dir, 1)?), self.nodes.or(processes));
+            use_cluster_defaults(&mut config, processes.unwrap_or(1))?;
             if processes.is_some() && !config.node.cores.is_empty() {
                 return Err(Failure::usage("node.cores is for a node inside this process")
                     .advise("add --set node.cores=any"));

@@ -83,8 +83,10 @@ impl Args {
             if step.starts_with("sweep") { (MEASURED_SHARE / 3.0, 3.0) } else { (MEASURED_SHARE, 5.0) };
         let round = (seconds * share / rounds).max(0.1);
         let size = format!("{:.0}MiB", (self.minutes * 51.2).clamp(8.0, 512.0));
+        // A short suite has no time to wait for the reuse of segments.
+        let settle = if step.starts_with("append") && self.minutes >= 5.0 { seconds.max(0.0) } else { 0.0 };
         let line = format!(
-            "{} --seconds {:.1} --warmup {:.2}",
+            "{} --settle {settle:.0} --seconds {:.1} --warmup {:.2}",
             step.replace("SIZE", &size),
             round * rounds,
             round / 6.0

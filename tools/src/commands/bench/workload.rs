@@ -104,9 +104,16 @@ pub(crate) struct WorkloadArgs {
     /// sweep
     #[arg(long, value_name = "S", help_heading = "Run")]
     seconds: Option<f64>,
-    /// Time before the measurement in each round, in seconds
-    #[arg(long, value_name = "S", default_value_t = 0.5, help_heading = "Run")]
-    warmup: f64,
+    /// Time before the measurement in each round, in seconds. Default: 0.5
+    #[arg(long, value_name = "S", help_heading = "Run")]
+    warmup: Option<f64>,
+    /// For append and sweep with nodes of the run: before the first round, run the load until the WAL reuses segments,
+    /// but for at most this many seconds. Default: 30 for append without --warmup, otherwise 0
+    #[arg(long, value_name = "S", help_heading = "Run")]
+    settle: Option<f64>,
+    /// Before each round, print `ready` and wait for a line of input. A script can so let several runs take turns
+    #[arg(long, help_heading = "Run")]
+    take_turns: bool,
     /// Number of rounds. Each measures the bare disk and then the load. Default: 5; 3 for sweep
     #[arg(long, value_name = "N", help_heading = "Run", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
@@ -346,8 +353,13 @@ impl Workload {
         {
             path.as_deref().map(|path| interrupted::prepare_to_write(path, head)).transpose()?;
         }
-        let (reports, removed) =
-            if common.quiet { self.measure(&Silent) } else { self.measure(&Bar::new()) }?;
+        let (reports, removed) = if common.take_turns {
+            self.measure(&TurnTaking)
+        } else if common.quiet {
+            self.measure(&Silent)
+        } else {
+            self.measure(&Bar::new())
+        }?;
         let results = Results::new(reports);
         // The figures are printed also if they cannot be saved, and the other way round.
         let saved = common.save.as_ref().map_or(Ok(()), |path| results.save(path));
@@ -370,10 +382,12 @@ impl Workload {
         };
         let place = common.place.open(processes)?;
         let rounds = common.rounds.unwrap_or(rounds);
+        let settles = matches!(self, Workload::Append(_)) && common.warmup.is_none();
         let run = Run {
             site: place.site(),
             seconds: common.seconds.unwrap_or(round_seconds * f64::from(rounds)),
-            warm_seconds: common.warmup,
+            warm_seconds: common.warmup.unwrap_or(0.5),
+            settle_seconds: common.settle.unwrap_or(if settles { 30.0 } else { 0.0 }),
             rounds,
             until_roll: matches!(self, Workload::Append(_))
                 && common.seconds.is_none()
@@ -474,6 +488,22 @@ impl Workload {
                 .advise("the report counts them by kind; the nodes' logs say why")),
         }
     }
+}
+
+/// Shows no progress, and lets the caller start each round. Without a caller, the rounds follow each other.
+struct TurnTaking;
+
+impl Progress for TurnTaking {
+    fn wait_for_turn(&self) {
+        let mut out = Printer::new();
+        if out.line("ready").is_ok() && out.flush().is_ok() {
+            drop(std::io::stdin().read_line(&mut String::new()));
+        }
+    }
+
+    fn stage(&self, _: &str, _: u64) {}
+    fn step(&self, _: &str) {}
+    fn say(&self, _: &str) {}
 }
 
 /// Returns a sweep as a table, and its knee.
