@@ -1,0 +1,111 @@
+"""The device under a comparison: its counters, and the stand-in for a fast one."""
+
+import contextlib, ctypes, fcntl, itertools, os, subprocess, tempfile, threading, time
+from pathlib import Path
+
+SAMPLE_SECONDS = 0.04
+# An idle WAL goes on compacting after 0.1 s.
+QUIET_SECONDS, QUIET_BYTES_MAX, QUIET_TRIES = 0.15, 256 << 10, 20
+CLONE_NEWNS, LOOP_CTL_ADD, LOOP_CTL_REMOVE = 0x20000, 0x4C80, 0x4C81
+
+
+def counters(folder):
+    """Returns the bytes written, the bytes read and the busy seconds of the device of a folder, or None without a device."""
+    number = folder.stat().st_dev
+    with contextlib.suppress(FileNotFoundError):
+        fields = Path(f'/sys/dev/block/{os.major(number)}:{os.minor(number)}/stat').read_text().split()
+        return int(fields[6]) * 512, int(fields[2]) * 512, int(fields[9]) / 1000
+
+
+def wait_until_quiet(folder):
+    """The work of the last turn must not fall into the next one."""
+    os.sync()
+    moved = lambda: sum((counters(folder) or ())[:2])
+    for _ in range(QUIET_TRIES):
+        before = moved()
+        time.sleep(QUIET_SECONDS)
+        if moved() - before <= QUIET_BYTES_MAX:
+            return
+
+
+@contextlib.contextmanager
+def sampled(folder, samples):
+    """Adds the time and the counters to `samples`, again and again. So all systems have the same meter."""
+    def sample():
+        while not ended.wait(SAMPLE_SECONDS) and (now := counters(folder)):
+            samples.append((time.time(), *now))
+
+    ended = threading.Event()
+    threading.Thread(target=sample, daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()
+
+
+def use(samples, measured, payload):
+    """Returns the device's figures in the measured time of a round, if there are samples of it."""
+    begin = measured.get('started_ms', 0) / 1000
+    inside = [sample for sample in samples if begin <= sample[0] <= begin + measured['seconds']]
+    if len(inside) < 2 or not measured['records']:
+        return {}
+    seconds, written, read, busy = (last - first for first, last in zip(inside[0], inside[-1]))
+    payloads = measured['records_per_s'] * seconds * payload
+    return dict(disk_bytes_per_payload_byte=written / payloads, disk_read_bytes_per_payload_byte=read / payloads,
+                disk_busy_percent=min(100, 100 * busy / seconds), written_gb_per_day=written / seconds * 86400 / 1e9)
+
+
+def run(*command):
+    ended = subprocess.run(list(map(str, command)), capture_output=True, text=True)
+    if ended.returncode:
+        raise OSError(f'`{" ".join(ended.args)}` has failed: {ended.stderr.strip()}')
+
+
+@contextlib.contextmanager
+def new_loop_device():
+    """A loop device keeps its settings, so an existing one must not get those of the stand-in."""
+    with open('/dev/loop-control', 'rb') as control:
+        for number in itertools.count(1000):
+            with contextlib.suppress(FileExistsError):
+                fcntl.ioctl(control, LOOP_CTL_ADD, number)
+                break
+        try:
+            yield f'loop{number}'
+        finally:
+            # The kernel closes the files of killed processes a little later.
+            for _ in range(300):
+                with contextlib.suppress(OSError):
+                    fcntl.ioctl(control, LOOP_CTL_REMOVE, number)
+                    break
+                time.sleep(0.1)
+            else:
+                raise OSError(f'/dev/loop{number} is still in use')
+
+
+@contextlib.contextmanager
+def stand_in(gib):
+    """Yields a folder on the stand-in for an NVMe disk with power-loss protection: ext4 on a loop device in memory.
+
+    Only this process and its children see the mounts, so the memory comes back even after SIGKILL."""
+    if int(Path('/proc/meminfo').read_text().split('MemAvailable:')[1].split()[0]) >> 20 < gib + 2:
+        raise OSError(f'the stand-in needs {gib + 2} GiB of free memory. Give --fast-device a smaller size')
+    if ctypes.CDLL(None).unshare(CLONE_NEWNS):
+        raise OSError('the stand-in needs the right to mount. Run the script as root')
+    run('mount', '--make-rprivate', '/')
+    with contextlib.ExitStack() as stack:
+        name = stack.enter_context(new_loop_device())
+        top = Path(tempfile.mkdtemp(prefix='stand-in-'))
+        stack.callback(top.rmdir)
+        run('mount', '-t', 'tmpfs', '-o', f'huge=always,size={gib + 1}g', 'stand-in', top)
+        stack.callback(run, 'umount', '--lazy', top)
+        run('dd', 'if=/dev/zero', f'of={top}/image', 'bs=4M', f'count={gib * 256}')
+        (top / 'files').mkdir()
+        try:
+            run('losetup', f'/dev/{name}', top / 'image')
+            Path(f'/sys/block/{name}/queue/write_cache').write_text('write through')
+            run('mkfs.ext4', '-q', '-m0', '-E', 'nodiscard,lazy_itable_init=0,lazy_journal_init=0', f'/dev/{name}')
+            run('mount', f'/dev/{name}', top / 'files')
+        finally:
+            # A mounted device is detached when its mount ends.
+            subprocess.run(['losetup', '--detach', f'/dev/{name}'], capture_output=True)
+        yield top / 'files'
