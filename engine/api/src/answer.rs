@@ -5,53 +5,99 @@
 //! and be woken again for the next. A caller with many requests can have its answers put into a queue, and is
 //! then woken once for all of them.
 //!
-//! A `Responder` that is dropped without an answer answers *unknown*, so no caller waits for ever.
+//! An answer has a shared place and a position in it. The requests of one thread get consecutive positions, so a
+//! back-end can [merge](Responder::merge) the responders of a run, and answer all of them under one lock.
+//!
+//! A `Responder` that is dropped without an answer answers *unknown*, so no caller waits for ever. No waker is woken or
+//! dropped under a lock, because that may run or drop a task with another answer in the same place.
 
 use crate::{Completed, Error};
-use atomic_waker::AtomicWaker;
-use crossbeam_channel::{Receiver, Sender, TrySendError};
 use std::cell::RefCell;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use tidelog_protocol::{Reply, RequestError, Response};
-use tidelog_types::Monotonic;
+use tidelog_types::{Monotonic, Offset, Offsets, Position};
 
 type RequestResult = Result<Reply, Error>;
 
-/// The most places for answers that a thread keeps for its next requests.
-const SPARES_MAX: usize = 1024;
+/// The number of answers in a page. A request that waits for long keeps all of its page, some 3 KiB.
+const PAGE_SLOTS: usize = 32;
+/// The most pages that a thread keeps for its next requests.
+const PAGES_MAX: usize = 64;
 
 thread_local! {
-    /// Empty places of answers that this thread has taken.
-    static SPARES: RefCell<Vec<Arc<AnswerSlot>>> = const { RefCell::new(Vec::new()) };
+    static PAGES: RefCell<Pages> = const { RefCell::new(Pages { pages: VecDeque::new(), used: PAGE_SLOTS }) };
 }
 
-/// A back-end's handle for answering one request.
+/// A back-end's handle for answering one request, or a run of requests that were merged.
 #[derive(Debug)]
 pub struct Responder {
-    /// `None` once the request is answered.
+    /// `None` once the requests are answered.
     to: Option<AnswerSink>,
+    /// The slot or the tag of the first request.
+    first: u64,
+    requests: u32,
 }
 
 #[derive(Debug)]
 enum AnswerSink {
-    One(Arc<AnswerSlot>),
-    Queue { tag: u64, queue: Arc<AnswerQueue> },
+    Page(Arc<Page>),
+    Queue(Arc<Mutex<AnswerQueue>>),
+}
+
+type Page = Mutex<[Slot; PAGE_SLOTS]>;
+
+/// The place of one answer.
+#[derive(Debug, Default)]
+enum Slot {
+    /// The caller has not polled yet, or has taken its answer.
+    #[default]
+    Empty,
+    Awaited(Waker),
+    Answered(RequestResult),
+    /// The caller has gone, and the answer has not come yet.
+    Abandoned,
+}
+
+/// The pages of a thread, oldest first.
+struct Pages {
+    pages: VecDeque<Arc<Page>>,
+    /// The slots of the newest page that were handed out.
+    used: usize,
+}
+
+impl Pages {
+    #[inline]
+    fn next_slot(&mut self) -> (Arc<Page>, usize) {
+        if self.used == PAGE_SLOTS {
+            self.begin_page();
+        }
+        self.used += 1;
+        (Arc::clone(self.pages.back().expect("a page was begun")), self.used - 1)
+    }
+
+    /// A page that nobody else has is empty, because the later of a slot's two ends empties it.
+    fn begin_page(&mut self) {
+        let free = self.pages.pop_front_if(|oldest| Arc::get_mut(oldest).is_some());
+        if self.pages.len() == PAGES_MAX {
+            self.pages.pop_front();
+        }
+        self.pages.push_back(free.unwrap_or_default());
+        self.used = 0;
+    }
 }
 
 #[derive(Debug, Default)]
-struct AnswerSlot {
-    outcome: OnceLock<RequestResult>,
-    waiting: AtomicWaker,
+struct AnswerQueue {
+    answers: VecDeque<Completed<Reply>>,
+    waiting: Option<Waker>,
+    is_gone: bool,
 }
 
-#[derive(Debug)]
-struct AnswerQueue {
-    /// Has room for the maximum number of unanswered requests, so it is never full.
-    answers: Sender<Completed<Reply>>,
-    waiting: AtomicWaker,
-    is_gone: AtomicBool,
+#[inline]
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Responder {
@@ -69,11 +115,26 @@ impl Responder {
         self.finish_at(outcome, Monotonic(0))
     }
 
-    /// Stores the outcome with the time of its arrival.
+    /// Stores the outcome with the time of its arrival. Merged requests all get it, and are woken at once.
     #[must_use = "somebody waits"]
-    #[inline]
-    pub fn finish_at(mut self, outcome: RequestResult, at: Monotonic) -> Option<Waker> {
-        self.to.take()?.put(outcome, at)
+    pub fn finish_at(self, outcome: RequestResult, at: Monotonic) -> Option<Waker> {
+        let mut waker = None;
+        if self.requests == 1 {
+            self.put([outcome], at, |waiting| waker = Some(waiting));
+        } else {
+            let mut wakers = Vec::new();
+            self.put(std::iter::repeat(outcome), at, |waiting| wakers.push(waiting));
+            wakers.into_iter().for_each(Waker::wake);
+        }
+        waker
+    }
+
+    /// Tells merged appends of one record each that the entry at `position` has them, from the offset `first` on. The
+    /// caller must wake the wakers that are added to `wakers`.
+    pub fn acknowledge_each(self, first: Offset, position: Position, wakers: &mut Vec<Waker>) {
+        let appended =
+            |offset| Ok(Reply::Appended { offsets: Offsets::new(Offset(offset), 1), position, result: None });
+        self.put((first.0..).map(appended), Monotonic(0), |waker| wakers.push(waker));
     }
 
     /// Stores an error, and wakes the waiting task.
@@ -83,13 +144,82 @@ impl Responder {
         }
     }
 
-    /// Whether the receiver of the answer still exists.
+    /// Takes over the requests of `next` if their answers directly follow this one's. Returns whether it has.
+    #[inline]
+    pub fn merge(&mut self, next: &mut Responder) -> bool {
+        let is_same = match (&self.to, &next.to) {
+            (Some(AnswerSink::Page(own)), Some(AnswerSink::Page(other))) => Arc::ptr_eq(own, other),
+            (Some(AnswerSink::Queue(own)), Some(AnswerSink::Queue(other))) => Arc::ptr_eq(own, other),
+            _ => false,
+        };
+        let follows = is_same && self.first.checked_add(self.requests.into()) == Some(next.first);
+        if follows {
+            self.requests += next.requests;
+            next.to = None;
+        }
+        follows
+    }
+
+    /// The number of requests that this answers.
+    #[inline]
+    pub fn requests(&self) -> u32 {
+        self.requests
+    }
+
+    /// Whether a receiver of the answers still exists.
     pub fn is_awaited(&self) -> bool {
         match &self.to {
-            Some(AnswerSink::One(one)) => Arc::strong_count(one) > 1,
-            Some(AnswerSink::Queue { queue, .. }) => !queue.is_gone.load(Ordering::Relaxed),
+            Some(AnswerSink::Page(page)) => {
+                !lock(page)[self.slots()].iter().all(|slot| matches!(slot, Slot::Abandoned))
+            }
+            Some(AnswerSink::Queue(queue)) => !lock(queue).is_gone,
             None => false,
         }
+    }
+
+    fn slots(&self) -> std::ops::Range<usize> {
+        self.first as usize..self.first as usize + self.requests as usize
+    }
+
+    /// Stores an outcome for each request. `keep` must only store the wakers.
+    #[inline]
+    fn put(
+        mut self,
+        outcomes: impl IntoIterator<Item = RequestResult>,
+        at: Monotonic,
+        mut keep: impl FnMut(Waker),
+    ) {
+        match self.to.take() {
+            Some(AnswerSink::Page(page)) => {
+                for (slot, outcome) in lock(&page)[self.slots()].iter_mut().zip(outcomes) {
+                    match std::mem::replace(slot, Slot::Answered(outcome)) {
+                        Slot::Empty => {}
+                        Slot::Awaited(waker) => keep(waker),
+                        Slot::Abandoned => *slot = Slot::Empty,
+                        Slot::Answered(_) => panic!("a request is answered once"),
+                    }
+                }
+            }
+            Some(AnswerSink::Queue(queue)) => {
+                let mut queue = lock(&queue);
+                if !queue.is_gone {
+                    let tags = (0..self.requests).map(|n| self.first + u64::from(n));
+                    queue.answers.extend(tags.zip(outcomes).map(|(tag, outcome)| Completed {
+                        tag,
+                        outcome,
+                        at,
+                    }));
+                    queue.waiting.take().into_iter().for_each(keep);
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Whether the records are in the log is not known.
+    #[cold]
+    fn give_up(&mut self) {
+        Responder { to: self.to.take(), ..*self }.fail(RequestError::Unknown);
     }
 }
 
@@ -97,28 +227,7 @@ impl Drop for Responder {
     #[inline]
     fn drop(&mut self) {
         if self.to.is_some() {
-            // Whether the record is in the log is not known.
-            Responder { to: self.to.take() }.fail(RequestError::Unknown);
-        }
-    }
-}
-
-impl AnswerSink {
-    #[inline]
-    fn put(self, outcome: RequestResult, at: Monotonic) -> Option<Waker> {
-        match self {
-            AnswerSink::One(one) => {
-                let stored = one.outcome.set(outcome);
-                assert!(stored.is_ok(), "an asker is answered once: answering consumes it");
-                one.waiting.take()
-            }
-            AnswerSink::Queue { tag, queue } => {
-                match queue.answers.try_send(Completed { tag, outcome, at }) {
-                    // Disconnected means that the owner is gone and nobody waits.
-                    Ok(()) | Err(TrySendError::Disconnected(_)) => queue.waiting.take(),
-                    Err(TrySendError::Full(_)) => panic!("a queue has room for every unanswered request"),
-                }
-            }
+            self.give_up();
         }
     }
 }
@@ -126,99 +235,111 @@ impl AnswerSink {
 /// The caller's end for a single request.
 #[derive(Debug)]
 pub struct Answer {
-    /// `None` once the answer was taken and its place was kept for another one.
-    one: Option<Arc<AnswerSlot>>,
+    /// `None` once the answer was taken.
+    page: Option<Arc<Page>>,
+    slot: usize,
 }
 
 /// Creates both ends for one answer.
 #[inline]
 pub fn channel() -> (Responder, Answer) {
-    let one = SPARES.try_with(|spares| spares.borrow_mut().pop()).ok().flatten().unwrap_or_default();
-    (Responder { to: Some(AnswerSink::One(Arc::clone(&one))) }, Answer { one: Some(one) })
+    // A thread that is ending has no pages.
+    let (page, slot) = PAGES.try_with(|pages| pages.borrow_mut().next_slot()).unwrap_or_default();
+    let to = Some(AnswerSink::Page(Arc::clone(&page)));
+    (Responder { to, first: slot as u64, requests: 1 }, Answer { page: Some(page), slot })
 }
 
 impl Answer {
     /// Returns the answer if it has arrived. Otherwise `cx` is woken when it arrives.
     #[inline]
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<RequestResult> {
-        if let Some(outcome) = self.take() {
-            return Poll::Ready(outcome);
-        }
-        self.one.iter().for_each(|one| one.waiting.register(cx.waker()));
-        // The answer may have arrived before the waker was registered.
-        self.take().map_or(Poll::Pending, Poll::Ready)
+        let Some(page) = &self.page else { return Poll::Pending };
+        let mut slots = lock(page);
+        let slot = &mut slots[self.slot];
+        let next = match slot {
+            Slot::Awaited(waker) if waker.will_wake(cx.waker()) => return Poll::Pending,
+            Slot::Answered(_) => Slot::Empty,
+            _ => Slot::Awaited(cx.waker().clone()),
+        };
+        let before = std::mem::replace(slot, next);
+        drop(slots);
+        let Slot::Answered(outcome) = before else { return Poll::Pending };
+        self.page = None;
+        Poll::Ready(outcome)
     }
 
-    /// Unregisters the waker, so that a late answer wakes nobody.
-    pub(crate) fn give_up(&self) {
-        drop(self.one.as_ref().and_then(|one| one.waiting.take()));
+    fn abandon(&self, page: &Page) {
+        let mut slots = lock(page);
+        let slot = &mut slots[self.slot];
+        let next = if matches!(slot, Slot::Answered(_)) { Slot::Empty } else { Slot::Abandoned };
+        let _before = std::mem::replace(slot, next);
+        drop(slots);
     }
+}
 
+impl Drop for Answer {
     #[inline]
-    fn take(&mut self) -> Option<RequestResult> {
-        let shared = self.one.as_mut().filter(|one| one.outcome.get().is_some())?;
-        // The `Responder` drops its reference a moment after it has stored the outcome.
-        let Some(one) = Arc::get_mut(shared) else { return shared.outcome.get().cloned() };
-        let outcome = std::mem::take(one).outcome.into_inner();
-        // A thread that is ending keeps nothing.
-        _ = SPARES.try_with(|spares| {
-            let mut spares = spares.borrow_mut();
-            if spares.len() < SPARES_MAX {
-                spares.extend(self.one.take());
-            }
-        });
-        outcome
+    fn drop(&mut self) {
+        if let Some(page) = &self.page {
+            self.abandon(page);
+        }
     }
 }
 
-/// The caller's end for many requests.
-#[derive(Debug)]
+/// The caller's end for many requests. Its owner bounds their number.
+#[derive(Debug, Default)]
 pub struct Answers {
-    queue: Arc<AnswerQueue>,
-    arrived: Receiver<Completed<Reply>>,
-}
-
-/// Creates an answer queue. Its owner must keep at most `unanswered_max` requests outstanding.
-pub fn queue(unanswered_max: usize) -> Answers {
-    let (answers, arrived) = crossbeam_channel::bounded(unanswered_max);
-    let queue = AnswerQueue { answers, waiting: AtomicWaker::new(), is_gone: AtomicBool::new(false) };
-    Answers { queue: Arc::new(queue), arrived }
+    queue: Arc<Mutex<AnswerQueue>>,
+    /// The answers that were last swapped out of the queue.
+    arrived: VecDeque<Completed<Reply>>,
 }
 
 impl Answers {
     /// Returns a `Responder` that puts its answer into this queue under `tag`.
     #[inline]
     pub fn responder_for(&self, tag: u64) -> Responder {
-        Responder { to: Some(AnswerSink::Queue { tag, queue: Arc::clone(&self.queue) }) }
+        Responder { to: Some(AnswerSink::Queue(Arc::clone(&self.queue))), first: tag, requests: 1 }
     }
 
     /// The number of queued answers.
     pub fn len(&self) -> usize {
-        self.arrived.len()
+        self.arrived.len() + lock(&self.queue).answers.len()
     }
 
     /// Whether no answer is queued.
     pub fn is_empty(&self) -> bool {
-        self.arrived.is_empty()
+        self.len() == 0
     }
 
     /// Takes the next answer.
     #[inline]
-    pub fn take(&self) -> Option<Completed<Reply>> {
-        self.arrived.try_recv().ok()
+    pub fn take(&mut self) -> Option<Completed<Reply>> {
+        self.take_or_keep(None)
     }
 
-    /// Registers `cx` to be woken by the next answer, then checks again for one that arrived meanwhile.
-    pub fn take_or_wake(&self, cx: &mut Context<'_>) -> Option<Completed<Reply>> {
-        self.queue.waiting.register(cx.waker());
-        self.take()
+    /// Takes the next answer. If there is none, `cx` is woken by the next one.
+    #[inline]
+    pub fn take_or_wake(&mut self, cx: &mut Context<'_>) -> Option<Completed<Reply>> {
+        self.take_or_keep(Some(cx.waker()))
+    }
+
+    #[inline]
+    fn take_or_keep(&mut self, waker: Option<&Waker>) -> Option<Completed<Reply>> {
+        if self.arrived.is_empty() {
+            let mut queue = lock(&self.queue);
+            std::mem::swap(&mut self.arrived, &mut queue.answers);
+            let _before =
+                waker.filter(|_| self.arrived.is_empty()).map(|it| queue.waiting.replace(it.clone()));
+            drop(queue);
+        }
+        self.arrived.pop_front()
     }
 }
 
 impl Drop for Answers {
     fn drop(&mut self) {
-        self.queue.is_gone.store(true, Ordering::Relaxed);
-        drop(self.queue.waiting.take());
+        let gone = AnswerQueue { is_gone: true, ..AnswerQueue::default() };
+        let _before = std::mem::replace(&mut *lock(&self.queue), gone);
     }
 }
 
@@ -286,17 +407,17 @@ mod tests {
         let count = Arc::new(Count::default());
         let waker = Waker::from(Arc::clone(&count));
         let mut cx = Context::from_waker(&waker);
-        let answers = queue(3);
-        let next = || answers.take().map(|done| (done.tag, done.outcome));
+        let mut answers = Answers::default();
+        let next = |answers: &mut Answers| answers.take().map(|done| (done.tag, done.outcome));
         let mut askers = (0..3).map(|tag| answers.responder_for(tag)).collect::<Vec<_>>().into_iter();
         assert_eq!(answers.take_or_wake(&mut cx), None);
         let wakers: Vec<_> = askers.by_ref().take(2).map(|asker| asker.finish(at(1))).collect();
         assert!(wakers[0].is_some() && wakers[1].is_none());
-        assert_eq!((next(), next()), (Some((0, at(1))), Some((1, at(1)))));
+        assert_eq!((next(&mut answers), next(&mut answers)), (Some((0, at(1))), Some((1, at(1)))));
         assert_eq!(answers.take_or_wake(&mut cx), None);
         drop(askers);
         assert_eq!(count.0.load(Ordering::Relaxed), 1);
-        assert_eq!(next(), Some((2, Err(RequestError::Unknown.into()))));
+        assert_eq!(next(&mut answers), Some((2, Err(RequestError::Unknown.into()))));
         // An owner that is gone is not answered.
         let asker = answers.responder_for(3);
         drop(answers);
@@ -310,6 +431,46 @@ mod tests {
         assert!(crate::Pending::new(answer, Ok).wait_timeout(Duration::from_millis(1)).is_err());
         assert!(!asker.is_awaited());
         assert!(asker.finish(at(1)).is_none(), "nobody is woken");
+    }
+
+    #[test]
+    fn merged_requests_get_their_own_offsets_and_a_dropped_one_fails_no_other() {
+        // The pages are used several times, and a run may end at the end of one.
+        for first in (0..1000).step_by(5) {
+            let (responders, mut answers): (Vec<_>, Vec<_>) = (0..5).map(|_| channel()).unzip();
+            let mut runs: Vec<Responder> = Vec::new();
+            for mut responder in responders {
+                assert!(responder.is_awaited());
+                if !runs.last_mut().is_some_and(|run| run.merge(&mut responder)) {
+                    runs.push(responder);
+                }
+            }
+            assert!(runs.len() <= 2);
+            answers.remove(2);
+            let mut next = first;
+            for run in runs {
+                let offset = Offset(next);
+                next += u64::from(run.requests());
+                run.acknowledge_each(offset, Position::ZERO, &mut Vec::new());
+            }
+            answers.remove(0);
+            let offset =
+                |answer| wait(answer).and_then(crate::partition::appended).unwrap().offsets.start.0 - first;
+            assert_eq!(Vec::from_iter(answers.into_iter().map(offset)), [1, 3, 4]);
+        }
+        assert!(PAGES.with_borrow(|pages| pages.pages.len()) <= 2);
+    }
+
+    #[test]
+    fn only_consecutive_tags_of_one_queue_merge_and_each_hears_of_a_failure() {
+        let (mut answers, other) = (Answers::default(), Answers::default());
+        let mut run = answers.responder_for(u64::MAX - 1);
+        assert!(!run.merge(&mut other.responder_for(u64::MAX)));
+        assert!(run.merge(&mut answers.responder_for(u64::MAX)));
+        assert!(!run.merge(&mut answers.responder_for(0)));
+        drop(run);
+        let all = Vec::from_iter(std::iter::from_fn(|| answers.take()).map(|done| (done.tag, done.outcome)));
+        assert_eq!(all, [0, u64::MAX - 1, u64::MAX].map(|tag| (tag, Err(RequestError::Unknown.into()))));
     }
 
     #[test]

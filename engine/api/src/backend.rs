@@ -2,7 +2,7 @@
 //!
 //! Nothing in here is stable. Programs use the crate's root.
 
-pub use crate::answer::{Answer, Answers, Responder, channel, queue};
+pub use crate::answer::{Answer, Answers, Responder, channel};
 pub use crate::clock::Clock;
 pub use crate::open_logs::OpenLogs;
 pub use crate::own_thread::{HostThread, assert_may_wait, enter_node_thread, on_shard_thread};

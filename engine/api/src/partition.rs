@@ -145,7 +145,7 @@ impl Partition {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn append_with(&self, options: AppendOptions, batch: impl Into<Batch>) -> Pending<Appended> {
-        self.request(Request::append(self.id, options, batch.into()), appended)
+        self.request(Request::append_in_process(self.id, options, batch.into()), appended)
     }
 
     /// Opens a session, or finds the one that is open under this key: see [`Self::append_once`].
@@ -421,6 +421,7 @@ impl Partition {
     }
 }
 
+#[inline]
 pub(crate) fn appended(reply: Reply) -> Result<Appended, Error> {
     match reply {
         Reply::Appended { offsets, position, result } => Ok(Appended::new(offsets, position, result)),

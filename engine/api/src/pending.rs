@@ -112,12 +112,8 @@ impl<T> Pending<T> {
 
     fn wait_for(mut self, time_max: Option<Duration>) -> Result<T, Error> {
         assert_may_wait("Pending::wait");
-        wait_on_this_thread(time_max, |cx| Pin::new(&mut self).poll(cx)).unwrap_or_else(|| {
-            if let PendingSource::Answer(answer, _) = &self.source {
-                answer.give_up();
-            }
-            Err((self.late)(time_max.unwrap_or_default()))
-        })
+        wait_on_this_thread(time_max, |cx| Pin::new(&mut self).poll(cx))
+            .unwrap_or_else(|| Err((self.late)(time_max.unwrap_or_default())))
     }
 }
 

@@ -1,10 +1,10 @@
 //! Many appends of one thread or task, with answers in bulk.
 //!
-//! A future costs an allocation and a wake-up for each append. A thread or task with many appends in flight, such as a
+//! A future costs a wake-up for each append. A thread or task with many appends in flight, such as a
 //! server that writes for its own clients, can take its answers in groups instead. The back-end wakes the caller once
 //! for all available answers, and the caller wakes the back-end once for all appends before its next wait.
 
-use crate::answer::{self, Answers};
+use crate::answer::Answers;
 use crate::backend::{Backend, Via};
 use crate::own_thread::assert_may_wait;
 use crate::pending::ReplyMapper;
@@ -102,7 +102,7 @@ impl<T> RequestQueue<T> {
     #[doc(hidden)]
     pub fn new(backend: Arc<dyn Backend>, in_flight_max: usize, map: ReplyMapper<T>) -> RequestQueue<T> {
         let in_flight_max = in_flight_max.clamp(1, IN_FLIGHT_LIMIT);
-        let (answers, unwoken) = (answer::queue(in_flight_max), PendingWakeups::default());
+        let (answers, unwoken) = (Answers::default(), PendingWakeups::default());
         RequestQueue { backend, answers, map, in_flight: 0, in_flight_max, unwoken }
     }
 
@@ -142,7 +142,7 @@ impl<T> RequestQueue<T> {
         batch: impl Into<Batch>,
     ) -> Result<(), Error> {
         self.count()?;
-        let request = Request::append(partition.id(), options, batch.into());
+        let request = Request::append_in_process(partition.id(), options, batch.into());
         if let Some(waker) =
             partition.backend().submit(request, partition.via(), self.answers.responder_for(tag))
         {
@@ -174,9 +174,9 @@ impl<T> RequestQueue<T> {
     pub fn poll(&mut self, cx: &mut Context<'_>, done: &mut Vec<Completed<T>>) -> Poll<()> {
         self.flush();
         let before = done.len();
-        self.take(self.answers.take(), done);
-        if done.len() == before && self.in_flight > 0 {
-            self.take(self.answers.take_or_wake(cx), done);
+        if self.in_flight > 0 {
+            let first = self.answers.take_or_wake(cx);
+            self.take(first, done);
         }
         if done.len() > before || self.in_flight == 0 { Poll::Ready(()) } else { Poll::Pending }
     }

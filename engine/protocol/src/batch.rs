@@ -17,17 +17,18 @@ use tidelog_types::{BatchHead, BatchRecords, frame_record};
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Batch {
-    // The fields of the head lie beside the flag, which keeps a request small enough to be moved in registers.
+    // The fields of the head lie beside the flags, which keeps a request small enough to be moved in registers.
     format: u8,
     count: u32,
     is_in_place: bool,
+    pub(crate) lacks_checksum: bool,
     payload: Bytes,
 }
 
 impl Batch {
     /// Returns the batch with this encoding. The encoding is not checked here: [`BatchHead::check`] does that.
     pub const fn from_parts(head: BatchHead, payload: Bytes) -> Batch {
-        Batch { format: head.format, count: head.count, is_in_place: false, payload }
+        Batch { format: head.format, count: head.count, is_in_place: false, lacks_checksum: false, payload }
     }
 
     /// Lets a node in this process write the batch to its disk and its peers from where it lies, without a copy. The
@@ -41,6 +42,12 @@ impl Batch {
     /// Whether [`Self::in_place`] was called.
     pub const fn is_in_place(&self) -> bool {
         self.is_in_place
+    }
+
+    /// Whether the batch's request has no checksum yet: see [`Request::append_in_process`](crate::Request::append_in_process).
+    #[doc(hidden)]
+    pub const fn lacks_checksum(&self) -> bool {
+        self.lacks_checksum
     }
 
     /// The format and the number of the records.

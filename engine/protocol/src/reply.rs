@@ -59,7 +59,7 @@ pub enum Reply {
 pub struct Appended {
     /// The offsets of its records.
     pub offsets: Offsets,
-    /// The entry that holds the batch.
+    /// The entry that holds the batch. Small appends may share an entry, so only offsets tell records apart.
     pub position: Position,
     /// The bytes that the partition's state machine returned for the last record; they may be empty.
     ///
@@ -157,7 +157,8 @@ impl Records {
 pub struct Record {
     /// Its offset.
     pub offset: Offset,
-    /// The index of the entry that holds it. The records of one batch have the same index.
+    /// The index of the entry that holds it. The records of one batch have the same index, and so may those of small appends
+    /// that came together.
     pub index: Index,
     /// The generation of the leader that appended it.
     pub generation: Generation,

@@ -166,7 +166,7 @@ pub enum Write {
         conditions: Option<Conditions>,
         /// The records.
         batch: Batch,
-        /// CRC32C of the batch's payload, computed by the client.
+        /// CRC32C of the batch's payload, computed by the client. It is 0 after [`Request::append_in_process`].
         payload_crc: u32,
         /// The client that sends it. This is not on the wire: the node that has the connection sets it.
         by: PrincipalId,
@@ -277,10 +277,28 @@ const _: () = assert!(size_of::<Request>() <= 128);
 impl Request {
     /// Returns a request to append a batch with these options.
     pub fn append(partition: PartitionId, options: AppendOptions, batch: Batch) -> Request {
+        Request::append_with(partition, options, Some(tidelog_types::checksum(batch.payload())), batch)
+    }
+
+    /// Like [`Self::append`], but the checksum is computed only when the batch leaves this process, in a frame or in an
+    /// entry. An embedded node thus reads the bytes once.
+    #[inline]
+    pub fn append_in_process(partition: PartitionId, options: AppendOptions, batch: Batch) -> Request {
+        Request::append_with(partition, options, None, batch)
+    }
+
+    #[inline]
+    fn append_with(
+        partition: PartitionId,
+        options: AppendOptions,
+        crc: Option<u32>,
+        mut batch: Batch,
+    ) -> Request {
+        batch.lacks_checksum = crc.is_none();
+        let payload_crc = crc.unwrap_or(0);
         let AppendOptions { session, expected, fence, .. } = options;
         let conditional = expected.is_some() || fence.is_some();
         let conditions = conditional.then_some(Conditions { expected, fence });
-        let payload_crc = tidelog_types::checksum(batch.payload());
         Request::Write(Write::Append {
             partition,
             session,

@@ -1,19 +1,16 @@
 //! The inbox of the shard: a bounded queue and a wake-up, for handles on any thread (R14).
 //!
-//! Requests that are still queued when the shard ends are refused. Queueing can race with that end. The shard
-//! first announces that it takes no more requests, and then answers those in the queue. A handle first queues
-//! its request, then looks for the announcement, and if it is there, answers the queue's requests itself.
-//! Each request is found by one of the two, because both orders are sequentially consistent.
+//! Handles add their requests to a buffer under a lock. The shard swaps that buffer for an empty one, so it takes the lock
+//! once for all requests that have come. Requests that are still queued when the shard ends are refused.
 
 use crate::mailbox::answer::Responder;
-use crate::mailbox::door::Door;
 use crate::mailbox::life_cycle::LifeCycle;
 use crate::mailbox::metrics::SharedMetrics;
 use crate::mailbox::shared_view::SharedView;
 use crate::request::{Request, RequestError, UnavailableReason};
-use crossbeam_channel::{Receiver, Sender, TrySendError};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tidelog_io::Waker;
 
@@ -24,14 +21,38 @@ pub(crate) struct InboxCommand {
     pub(crate) asker: Responder,
 }
 
-/// The shard's side of the queue. Dropping it answers what is queued.
-#[derive(Debug)]
-pub struct Commands {
-    queue: Receiver<InboxCommand>,
-    door: Arc<Door>,
-    pub(crate) life_cycle: Arc<LifeCycle>,
+/// The state that the handles share with the shard.
+#[derive(Debug, Default)]
+struct SharedQueue {
+    buffer: Mutex<Buffer>,
+    /// The length of the buffer. It is written under the lock.
+    queued: AtomicUsize,
     /// Whether a caller has dropped a read since the shard last looked.
-    has_dropped: Arc<AtomicBool>,
+    has_dropped: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Buffer {
+    commands: Vec<InboxCommand>,
+    /// The number of commands that the shard has swapped out, and left for a later turn.
+    left: usize,
+    is_closed: bool,
+}
+
+impl SharedQueue {
+    #[inline]
+    fn lock(&self) -> MutexGuard<'_, Buffer> {
+        self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The shard's side of the queue. Dropping it answers what is queued.
+#[derive(Debug, Default)]
+pub struct Commands {
+    shared: Arc<SharedQueue>,
+    /// The buffer that was swapped out last.
+    taken: VecDeque<InboxCommand>,
+    pub(crate) life_cycle: Arc<LifeCycle>,
     /// Whether the shard runs on a thread of its own and may use worker threads.
     pub(crate) has_threads: bool,
     pub(crate) metrics: Arc<SharedMetrics>,
@@ -42,47 +63,57 @@ pub struct Commands {
 impl Commands {
     /// Creates an empty queue, for a shard that gets work only from its transport.
     pub fn none() -> Commands {
-        Commands {
-            queue: crossbeam_channel::never(),
-            door: Arc::new(Door::open()),
-            life_cycle: Arc::default(),
-            has_dropped: Arc::default(),
-            has_threads: false,
-            metrics: Arc::default(),
-            shared_view: None,
-        }
+        Commands::default()
     }
 
     /// Whether a caller has dropped a read since the last call.
+    #[inline]
     pub(crate) fn take_dropped(&self) -> bool {
-        self.has_dropped.load(Ordering::Relaxed) && self.has_dropped.swap(false, Ordering::Acquire)
+        let has_dropped = &self.shared.has_dropped;
+        has_dropped.load(Ordering::Relaxed) && has_dropped.swap(false, Ordering::Acquire)
+    }
+
+    /// Takes the oldest command. [`Self::free_room`] must follow the last call of a turn.
+    #[inline]
+    pub(crate) fn next(&mut self) -> Option<InboxCommand> {
+        if self.taken.is_empty() && !self.is_empty() {
+            self.swap();
+        }
+        self.taken.pop_front()
+    }
+
+    fn swap(&mut self) {
+        let emptied = std::mem::take(&mut self.taken).into();
+        let mut buffer = self.shared.lock();
+        self.taken = std::mem::replace(&mut buffer.commands, emptied).into();
+        buffer.left = self.taken.len();
+        self.shared.queued.store(0, Ordering::Relaxed);
+    }
+
+    /// Gives the room of the commands that were taken back to the handles.
+    pub(crate) fn free_room(&self) {
+        self.shared.lock().left = self.taken.len();
     }
 
     #[inline]
-    pub(crate) fn next(&self) -> Option<InboxCommand> {
-        self.queue.try_recv().ok()
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
-        self.queue.is_empty()
+        self.len() == 0
     }
 
+    /// A command counts at the latest when its wake-up has arrived.
+    #[inline]
     pub(crate) fn len(&self) -> usize {
-        self.queue.len()
+        self.taken.len() + self.shared.queued.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for Commands {
+    /// Refuses the requests that the shard did not take before it ended. None of them was carried out.
     fn drop(&mut self) {
-        self.door.shut();
-        refuse_all(&self.queue, &self.life_cycle);
-    }
-}
-
-/// Refuses the requests that the shard did not take before it ended. None of them was carried out.
-fn refuse_all(queue: &Receiver<InboxCommand>, life_cycle: &LifeCycle) {
-    while let Ok(InboxCommand { asker, .. }) = queue.try_recv() {
-        asker.fail(ended(life_cycle));
+        self.shared.lock().is_closed = true;
+        while let Some(InboxCommand { asker, .. }) = self.next() {
+            asker.fail(ended(&self.life_cycle));
+        }
     }
 }
 
@@ -98,13 +129,10 @@ fn ended(life_cycle: &LifeCycle) -> RequestError {
 /// The sending side.
 #[derive(Clone, Debug)]
 pub(crate) struct Inbox {
-    queue: Sender<InboxCommand>,
-    /// A second receiver, for draining the queue after the shard has ended.
-    left: Receiver<InboxCommand>,
-    door: Arc<Door>,
+    shared: Arc<SharedQueue>,
+    capacity: usize,
     waker: Waker,
     life_cycle: Arc<LifeCycle>,
-    has_dropped: Arc<AtomicBool>,
     metrics: Arc<SharedMetrics>,
 }
 
@@ -112,41 +140,28 @@ pub(crate) struct Inbox {
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(10);
 
 pub(crate) fn inbox(capacity: usize, waker: Waker, life_cycle: Arc<LifeCycle>) -> (Inbox, Commands) {
-    let (queue, receiver) = crossbeam_channel::bounded(capacity);
-    let (door, left) = (Arc::new(Door::open()), receiver.clone());
-    let commands = Commands {
-        queue: receiver,
-        door: Arc::clone(&door),
-        life_cycle: Arc::clone(&life_cycle),
-        has_dropped: Arc::default(),
-        has_threads: false,
-        metrics: Arc::default(),
-        shared_view: None,
-    };
-    let (metrics, has_dropped) = (Arc::clone(&commands.metrics), Arc::clone(&commands.has_dropped));
-    (Inbox { queue, left, door, waker, life_cycle, has_dropped, metrics }, commands)
+    let mut commands = Commands::none();
+    commands.life_cycle = Arc::clone(&life_cycle);
+    let (shared, metrics) = (Arc::clone(&commands.shared), Arc::clone(&commands.metrics));
+    (Inbox { shared, capacity, waker, life_cycle, metrics }, commands)
 }
 
 impl Inbox {
     /// Queues a request without waking the shard. Returns `false` if the request is already answered: a full
     /// queue answers *busy*, a stopped shard *unavailable*.
+    #[inline]
     pub(crate) fn hand_over(&self, request: Request, asker: Responder) -> bool {
-        let (asker, error) = match self.queue.try_send(InboxCommand { request, asker }) {
-            Ok(()) => {
-                let closed = self.door.is_shut_after_send();
-                if closed {
-                    refuse_all(&self.left, &self.life_cycle);
-                }
-                return !closed;
-            }
-            Err(TrySendError::Full(InboxCommand { asker, .. })) if !self.door.is_shut() => {
-                (asker, RequestError::busy(RETRY_AFTER))
-            }
-            Err(error) => (error.into_inner().asker, self.ended()),
-        };
-        // This is the requester's own thread, but the answer may also be awaited elsewhere.
-        asker.fail(error);
-        false
+        let mut buffer = self.shared.lock();
+        let is_closed = buffer.is_closed;
+        if is_closed || buffer.commands.len() + buffer.left >= self.capacity {
+            drop(buffer);
+            // This is the requester's own thread, but the answer may also be awaited elsewhere.
+            asker.fail(if is_closed { self.ended() } else { RequestError::busy(RETRY_AFTER) });
+            return false;
+        }
+        buffer.commands.push(InboxCommand { request, asker });
+        self.shared.queued.store(buffer.commands.len(), Ordering::Relaxed);
+        true
     }
 
     /// The shard's published figures.
@@ -161,7 +176,7 @@ impl Inbox {
 
     /// Tells the shard that a caller has dropped a read.
     pub(crate) fn note_dropped(&self) {
-        self.has_dropped.store(true, Ordering::Release);
+        self.shared.has_dropped.store(true, Ordering::Release);
         self.ring();
     }
 
@@ -194,7 +209,7 @@ pub(crate) struct TestAnswer(tidelog_api::backend::Answers);
 impl Inbox {
     /// Queues a request and wakes the shard.
     pub(crate) fn request(&self, request: Request) -> TestAnswer {
-        let answers = tidelog_api::backend::queue(1);
+        let answers = tidelog_api::backend::Answers::default();
         self.hand_over(request, answers.responder_for(0));
         self.ring();
         TestAnswer(answers)
@@ -213,5 +228,39 @@ impl TestAnswer {
     ) -> std::task::Poll<crate::request::Response> {
         let Some(completed) = self.0.take_or_wake(cx) else { return std::task::Poll::Pending };
         completed.outcome.map_err(|error| error.refusal().cloned().unwrap_or(RequestError::Unknown)).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::Admin;
+
+    const REQUEST: Request = Request::Admin(Admin::AcceptTime);
+
+    #[test]
+    fn commands_that_the_shard_has_left_count_against_the_bound() {
+        let (inbox, mut commands) = inbox(3, Waker::new(|| {}), Arc::default());
+        let fill = || (0..9).filter(|_| inbox.hand_over(REQUEST, tidelog_api::backend::channel().0)).count();
+        assert_eq!(fill(), 3);
+        commands.next().unwrap();
+        commands.free_room();
+        assert_eq!((fill(), commands.len()), (1, 3));
+    }
+
+    #[test]
+    fn every_request_that_races_with_the_end_is_refused() {
+        for _ in 0..200 {
+            let (inbox, mut commands) = inbox(100, Waker::new(|| {}), Arc::default());
+            let [_, left] = [(); 2].map(|()| inbox.request(REQUEST));
+            commands.next().unwrap();
+            let shard = std::thread::spawn(move || drop(commands));
+            let racing = [(); 50].map(|()| inbox.request(REQUEST));
+            shard.join().unwrap();
+            for mut answer in racing.into_iter().chain([left]) {
+                let cx = &mut std::task::Context::from_waker(std::task::Waker::noop());
+                assert_eq!(answer.poll(cx), Err(inbox.ended()).into());
+            }
+        }
     }
 }

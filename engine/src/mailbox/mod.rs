@@ -5,13 +5,8 @@
 
 /// Delivery of responses from the shard's thread to the caller.
 pub(crate) mod answer {
-    pub(crate) use tidelog_api::backend::{Answers, Responder, queue};
+    pub(crate) use tidelog_api::backend::{Answers, Responder};
 }
-/// The atomics of [`door`].
-mod atomic {
-    pub(super) use std::sync::atomic::{AtomicBool, Ordering, fence};
-}
-mod door;
 pub(crate) mod events;
 pub(crate) mod inbox;
 pub(crate) mod inboxes;

@@ -15,6 +15,18 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
+    /// See [`Responder::merge`].
+    #[inline]
+    pub(crate) fn merge(&mut self, next: &mut Origin) -> bool {
+        if let (Origin::Local(own), Origin::Local(next)) = (self, next) { own.merge(next) } else { false }
+    }
+
+    /// The number of requests that were merged into this one, with itself.
+    #[inline]
+    pub(crate) fn requests(&self) -> u32 {
+        if let Origin::Local(asker) = self { asker.requests() } else { 1 }
+    }
+
     /// Whether the sender still waits for the answer, as far as this process knows.
     pub(crate) fn is_awaited(&self) -> bool {
         match self {

@@ -129,7 +129,12 @@ impl ApplierHost for Context<'_> {
 
     fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Option<Bytes>) {
         if self.returning.counts(&waiter.origin) {
-            self.returning.answered(self.clock.now, self.wal.last_write());
+            self.returning.answered(self.clock.now, self.wal.last_write(), waiter.origin.requests());
+        }
+        if let (AwaitedEntry::Append(offsets), 2..) = (waiter.asked, waiter.origin.requests())
+            && let Origin::Local(run) = waiter.origin
+        {
+            return run.acknowledge_each(offsets.start, position, self.returning.wakers());
         }
         let reply = match waiter.asked {
             AwaitedEntry::Session(session) => Reply::SessionOpened { session, position },

@@ -152,6 +152,25 @@ impl LogWriter {
         }
     }
 
+    /// Like [`Self::write_entry`], for records that take `payload_bytes` as a framed batch.
+    pub(super) fn write_packed<'r>(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: PartitionId,
+        ticket: Ticket,
+        meta: &EntryMeta,
+        payload_bytes: usize,
+        records: impl Iterator<Item = &'r [u8]> + Clone,
+    ) {
+        let payload_len = u32::try_from(payload_bytes).expect("checked against the limit");
+        let header = RecordHeader { payload_len, ..RecordHeader::of_meta(meta, id, cx.cluster) };
+        if self.is_blocked() || cx.wal.append_framed(ticket, header, records.clone()).is_err() {
+            let payload = crate::request::Batch::from_iter(records).into_payload();
+            let header = RecordHeader { payload_crc: tidelog_types::checksum(&payload), ..header };
+            self.wait_for_room(cx, id, ticket, DurableStep::Entry { header, payload });
+        }
+    }
+
     fn write_records(
         &mut self,
         cx: &mut Context<'_>,

@@ -22,7 +22,7 @@
 //! | File | Subject |
 //! |---|---|
 //! | `requests`, `peers` | the requests of clients; the messages of the other replicas |
-//! | `queued`, `writes` | the room that a write needs; runs of appends, and operations |
+//! | `queued`, `writes`, `packing` | the room that a write needs; runs of appends, and operations; appends that share an entry |
 //! | `reads`, `extent` | the [`ReadHandler`], which serves reads and queries; the place of a read in the committed records |
 //! | `context`, `outbox` | the parts of the shard that a call borrows; the notices that it leaves for the shard |
 //! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
@@ -52,6 +52,7 @@ mod imported_state;
 mod log_writer;
 mod machine;
 mod outbox;
+mod packing;
 mod peers;
 pub(crate) mod queued;
 mod read_queue;
@@ -126,6 +127,12 @@ struct Waiter {
     origin: Origin,
     asked: AwaitedEntry,
     since: Monotonic,
+}
+
+impl waiters::Requests for Waiter {
+    fn requests(&self) -> usize {
+        self.origin.requests() as usize
+    }
 }
 
 /// The kind of request for which an awaited entry was made.

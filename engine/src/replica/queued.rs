@@ -36,6 +36,11 @@ impl QueuedRequest {
         QueuedRequest { origin, partition, request, is_paced: false }
     }
 
+    #[inline]
+    pub(super) fn take_origin(&mut self) -> Origin {
+        std::mem::replace(&mut self.origin, Origin::Node)
+    }
+
     /// Checks that the growing batch takes this write to a leader's log now.
     #[inline(always)]
     pub(super) fn check_room(&self, writer: &LogWriter, wal: &Wal) -> Result<(), Blocked> {

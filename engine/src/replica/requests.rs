@@ -53,7 +53,7 @@ impl PartitionReplica {
         if leads && matches!(first.request, Request::Write(Write::Append { .. })) {
             return Ok(self.append(cx, line));
         }
-        let origin = std::mem::replace(&mut first.origin, Origin::Node);
+        let origin = first.take_origin();
         match first.request {
             Request::Write(Write::Append { ref batch, .. }) if let Some(error) = oversized(batch) => {
                 cx.respond(origin, Err(error));

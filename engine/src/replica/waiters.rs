@@ -5,6 +5,11 @@ use std::collections::{BTreeMap, VecDeque};
 use tidelog_types::memory::{LazyBox, Prefetch};
 use tidelog_types::{Generation, Index, Position};
 
+/// A waiter, which may stand for several requests.
+pub(crate) trait Requests {
+    fn requests(&self) -> usize;
+}
+
 /// Requests waiting for entries that this node proposed, or found again, as the leader of one generation.
 ///
 /// Each waiter leaves exactly once: by [`Self::take`] or, when leadership is lost for whatever reason, by
@@ -18,33 +23,37 @@ pub(crate) struct WaitingList<W: 'static> {
     found: LazyBox<BTreeMap<Index, Vec<(Position, W)>>>,
     /// Entries up to here are committed.
     committed: Index,
+    /// The number of requests of all waiters.
+    requests: usize,
 }
 
-impl<W> WaitingList<W> {
+impl<W: Requests> WaitingList<W> {
     pub(crate) fn new() -> Self {
         WaitingList {
             generation: Generation::ZERO,
             proposed: VecDeque::new(),
             found: LazyBox::default(),
             committed: Index::ZERO,
+            requests: 0,
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.proposed.len() + self.found.values().map(Vec::len).sum::<usize>()
+        self.requests
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.proposed.is_empty() && self.found.is_empty()
+        self.requests == 0
     }
 
     /// `waiter` waits for the entry just proposed.
     pub(crate) fn push(&mut self, position: Position, waiter: W) {
         self.enter(position.generation);
         assert!(
-            self.proposed.back().is_none_or(|(last, _)| last.index < position.index),
+            self.proposed.back().is_none_or(|(last, _)| last.index <= position.index),
             "a leader's indexes only grow"
         );
+        self.requests += waiter.requests();
         self.proposed.push_back((position, waiter));
     }
 
@@ -61,6 +70,7 @@ impl<W> WaitingList<W> {
     /// leader already.
     pub(crate) fn attach(&mut self, generation: Generation, position: Position, waiter: W) {
         self.enter(generation);
+        self.requests += waiter.requests();
         self.found.entry(position.index).or_default().push((position, waiter));
     }
 
@@ -97,6 +107,7 @@ impl<W> WaitingList<W> {
         assert!(to <= self.committed, "nobody is told that an entry is in the log before it is committed");
         while self.proposed.front().is_some_and(|(p, _)| p.index <= to) {
             if let Some((position, waiter)) = self.proposed.pop_front() {
+                self.requests -= waiter.requests();
                 done(position, waiter);
             }
         }
@@ -105,6 +116,7 @@ impl<W> WaitingList<W> {
                 break;
             }
             for (position, waiter) in entry.remove() {
+                self.requests -= waiter.requests();
                 done(position, waiter);
             }
         }
@@ -112,6 +124,7 @@ impl<W> WaitingList<W> {
 
     /// Passes all waiters to `unknown`, after the leadership is lost.
     pub(crate) fn abandon(&mut self, mut unknown: impl FnMut(W)) {
+        self.requests = 0;
         self.proposed.drain(..).for_each(|(_, waiter)| unknown(waiter));
         while let Some((_, waiters)) = self.found.used().and_then(BTreeMap::pop_first) {
             waiters.into_iter().for_each(|(_, waiter)| unknown(waiter));
@@ -133,6 +146,12 @@ impl<W> WaitingList<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Requests for u64 {
+        fn requests(&self) -> usize {
+            1
+        }
+    }
 
     fn at(index: u64, generation: u64) -> Position {
         Position::new(Index(index), Generation(generation))
@@ -166,8 +185,8 @@ mod tests {
     #[should_panic(expected = "before it is committed")]
     fn nobody_is_answered_before_the_entry_is_committed() {
         let mut list = WaitingList::new();
-        list.push(at(5, 2), ());
+        list.push(at(5, 2), 5);
         list.committed(Index(4));
-        list.take(Index(5), |_, ()| {});
+        list.take(Index(5), |_, _| {});
     }
 }

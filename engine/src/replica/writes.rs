@@ -4,8 +4,10 @@
 //! that part of the log can no longer change ([`RoundWaiter::Refusal`]). An operation is answered at the same point, from the
 //! committed state. It never waits for a state machine.
 
+use super::applier::Applier;
 use super::fencing::{FenceCheck, check_token};
 use super::log_writer::AppendSource;
+use super::packing::{Pack, PackLimits, is_intact, packed_records};
 use super::queued::QueuedRequest;
 use super::read_queue::{AwaitedReply, READS_WAITING_MAX, RoundWaiter};
 use super::{AwaitedEntry, Context, PartitionReplica, Waiter};
@@ -23,8 +25,8 @@ use tidelog_metadata::{Eras, FirstCursors, Goal, GrantedTokens, Quota};
 use tidelog_types::limits::{CURSORS_MAX, PAYLOAD_BYTES_MAX};
 use tidelog_types::record::{record_bytes, records};
 use tidelog_types::{
-    Authority, Clock, Control, Fence, Import, Index, Offset, Offsets, PartitionId, Position, PrincipalId,
-    RecordKind, SessionKey, SessionRef, SessionTerms,
+    Authority, Clock, Control, EntryMeta, Fence, Import, Index, Offset, Offsets, PartitionId, Position,
+    PrincipalId, RecordKind, SessionKey, SessionRef, SessionTerms, checksum,
 };
 use tidelog_wal::Seek;
 
@@ -56,17 +58,19 @@ impl PartitionReplica {
     #[inline]
     pub(super) fn append(&mut self, cx: &mut Context<'_>, line: &mut [QueuedRequest]) -> usize {
         let mut run = self.replica.propose_run(cx.clock, &mut cx.scratch.effects).expect("the replica leads");
+        // A state machine answers each entry, on this node or on another.
+        let may_pack = self.applier.machine().is_none() && !run.replica().status().environment.is_plain;
         let mut taken = 0;
-        while let Some(write) = line.get_mut(taken)
+        while let rest = &mut line[taken..]
+            && let Some(write) = rest.first()
             && let Request::Write(Write::Append { session, conditions, ref batch, payload_crc, by, .. }) =
                 write.request
             && (taken == 0 || write.partition == self.id && write.check_room(&self.writer, cx.wal).is_ok())
         {
             taken += 1;
-            let origin = std::mem::replace(&mut write.origin, Origin::Node);
             let (replica, payload) = (run.replica(), batch.payload());
             if let Some(error) = oversized(batch).or_else(|| self.applier.refusal(self.id, replica)) {
-                cx.respond(origin, Err(error));
+                cx.respond(rest[0].take_origin(), Err(error));
                 break;
             }
             let Conditions { expected: expect, fence } = conditions.unwrap_or_default();
@@ -74,30 +78,56 @@ impl PartitionReplica {
             if let Some(error) =
                 refusal_of_append(replica.log(), cx.granted, (by, session, fence), batch, payload_crc)
             {
-                self.refuse_with(cx, origin, error);
+                self.refuse_with(cx, rest[0].take_origin(), error);
                 break;
             }
+            // The limit on uncommitted entries counts each append of a packed one. A retry needs no room.
+            let appends = run.uncommitted_max().saturating_sub(self.applier.waiting());
+            if may_pack && appends == 0 && session.is_none() {
+                self.refuse(cx, rest[0].take_origin(), Refused::Busy, None);
+                break;
+            }
+            let limits = || PackLimits {
+                appends,
+                payload_bytes: run.payload_room().min(cx.wal.room()),
+                record_bytes: replica.log().newest_state().settings().record_bytes_max as usize,
+            };
+            let pack = if may_pack { Pack::find(rest, limits) } else { None };
+            let (appends, head, payload_bytes, payload_crc) = match pack {
+                // The WAL computes the checksum. The protocol needs one only to recognise a retry.
+                Some(pack) => (pack.appends, pack.head(), pack.payload_bytes, 0),
+                None if batch.lacks_checksum() => (1, batch.head(), payload.len(), checksum(payload)),
+                None => (1, batch.head(), payload.len(), payload_crc),
+            };
+            taken += appends - 1;
             let extended = session.is_some() || fence.is_some();
-            let record_bytes = u32::try_from(record_bytes(payload.len(), extended)).unwrap_or(u32::MAX);
+            let record_bytes = u32::try_from(record_bytes(payload_bytes, extended)).unwrap_or(u32::MAX);
             let proposal =
-                Proposal::Append { batch: batch.head(), session, fence, expect, record_bytes, payload_crc };
-            match run.admit(proposal, &mut cx.scratch.effects) {
+                Proposal::Append { batch: head, session, fence, expect, record_bytes, payload_crc };
+            let refused = match run.admit(proposal, &mut cx.scratch.effects) {
                 Ok(Admitted::New(ref meta)) => {
-                    let in_place = batch.is_in_place() || matches!(origin, Origin::Client(_));
-                    let asked = AwaitedEntry::Append(Offsets::new(meta.offset, meta.batch.count));
-                    let waiter = new_waiter(cx, origin, asked);
-                    self.applier.await_new(meta.position, waiter);
-                    self.writer.write_entry(cx, self.id, run.ticket(), meta, payload, in_place);
+                    if pack.is_some() {
+                        let records = packed_records(&rest[..appends]);
+                        self.writer.write_packed(cx, self.id, run.ticket(), meta, payload_bytes, records);
+                    } else {
+                        let in_place = batch.is_in_place() || matches!(write.origin, Origin::Client(_));
+                        self.writer.write_entry(cx, self.id, run.ticket(), meta, payload, in_place);
+                    }
+                    await_entry(&mut self.applier, cx, meta, &mut rest[..appends]);
                     continue;
                 }
                 Ok(Admitted::Known(receipt)) => {
                     let asked = AwaitedEntry::Append(Offsets::new(receipt.offset, receipt.count));
-                    self.await_known(cx, Waiter { origin, asked, since: cx.clock.now }, receipt.position);
+                    let waiter = Waiter { origin: rest[0].take_origin(), asked, since: cx.clock.now };
+                    self.await_known(cx, waiter, receipt.position);
+                    break;
                 }
-                Err(Refused::TokenTooOld { .. }) if fence.is_none() => {
-                    self.refuse(cx, origin, Refused::FenceRequired, None)
-                }
-                Err(refused) => self.refuse(cx, origin, refused, None),
+                Err(Refused::TokenTooOld { .. }) if fence.is_none() => Refused::FenceRequired,
+                Err(refused) => refused,
+            };
+            // A pack is refused only for a reason that holds for each of its appends.
+            for write in &mut rest[..appends] {
+                self.refuse(cx, write.take_origin(), refused, None);
             }
             break;
         }
@@ -484,8 +514,7 @@ pub(super) fn oversized(batch: &Batch) -> Option<RequestError> {
 
 /// Returns the refusal of an append for reasons that the protocol does not know.
 ///
-/// The checksum is verified before the batch gets an index, so that its writer can be refused. This is the only time
-/// that the leader computes it.
+/// The checksum is verified before the batch gets an index, so that its writer can be refused.
 #[inline]
 fn refusal_of_append(
     log: &Log,
@@ -494,7 +523,7 @@ fn refusal_of_append(
     batch: &Batch,
     payload_crc: u32,
 ) -> Option<RequestError> {
-    if tidelog_types::checksum(batch.payload()) != payload_crc {
+    if !is_intact(batch, payload_crc) {
         return Some(RequestError::Checksum);
     }
     let largest = match batch.head().check(batch.payload()) {
@@ -532,11 +561,33 @@ fn refusal_of_grant(log: &Log, granted: &GrantedTokens, fence: Fence) -> Option<
     }
 }
 
+/// Lets the senders of a new entry wait for it. Consecutive appends of one thread share a waiter.
+#[inline]
+fn await_entry(
+    applier: &mut Applier,
+    cx: &mut Context<'_>,
+    entry: &EntryMeta,
+    appends: &mut [QueuedRequest],
+) {
+    let records_each = if appends.len() == 1 { entry.batch.count } else { 1 };
+    let (mut at, mut next) = (0, entry.offset);
+    while let Some(first) = appends.get_mut(at) {
+        let mut origin = first.take_origin();
+        at += 1;
+        while appends.get_mut(at).is_some_and(|later| origin.merge(&mut later.origin)) {
+            at += 1;
+        }
+        let offsets = Offsets::new(next, origin.requests() * records_each);
+        next = offsets.end;
+        applier.await_new(entry.position, new_waiter(cx, origin, AwaitedEntry::Append(offsets)));
+    }
+}
+
 /// Returns the waiter for a new entry, and tells the delay of the batch that its writer has come.
 #[inline]
 fn new_waiter(cx: &mut Context<'_>, origin: Origin, asked: AwaitedEntry) -> Waiter {
     if cx.returning.counts(&origin) {
-        cx.returning.note_arrival(cx.clock.now);
+        cx.returning.note_arrival(cx.clock.now, origin.requests());
     }
     Waiter { origin, asked, since: cx.clock.now }
 }

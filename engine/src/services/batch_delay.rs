@@ -41,14 +41,14 @@ impl BatchDelay {
         }
     }
 
-    /// Records that a writer was answered. `write` is the duration of the write that made its record durable.
-    pub(crate) fn answered(&mut self, now: Monotonic, write: Duration) {
-        self.delay.answered(now, write, 1);
+    /// Records that writers were answered. `write` is the duration of the write that made their records durable.
+    pub(crate) fn answered(&mut self, now: Monotonic, write: Duration, writers: u32) {
+        self.delay.answered(now, write, writers.into());
     }
 
-    /// Records that a writer's record has arrived.
-    pub(crate) fn note_arrival(&mut self, now: Monotonic) {
-        self.delay.note_arrival(now, 1);
+    /// Records that the records of writers have arrived.
+    pub(crate) fn note_arrival(&mut self, now: Monotonic, writers: u32) {
+        self.delay.note_arrival(now, writers.into());
     }
 
     /// Decides at the end of a turn whether the growing batch waits. `ready_bytes` is its size if it could leave now.
@@ -65,6 +65,11 @@ impl BatchDelay {
     /// Defers a wake-up until all available answers are stored.
     pub(crate) fn wake_later(&mut self, waker: Option<Waker>) {
         self.wakers.extend(waker);
+    }
+
+    /// The deferred wake-ups.
+    pub(crate) fn wakers(&mut self) -> &mut Vec<Waker> {
+        &mut self.wakers
     }
 
     /// Runs the deferred wake-ups.

@@ -44,6 +44,30 @@ fn a_run_keeps_its_order_and_a_refused_append_fails_no_neighbour() {
     assert_eq!(offsets, [Ok(0), Err(RequestError::Checksum), Ok(1), mismatch, Ok(2), Ok(3), Ok(4), Ok(5)]);
 }
 
+#[test]
+fn plain_appends_share_an_entry_and_each_counts_against_the_limit_on_uncommitted_entries() {
+    let (world, mut limited) = (World::new(1), options(keep()));
+    limited.replication.uncommitted_entries = 16;
+    let mut process = Process::open_with(&world, limited, false).unwrap().unwrap();
+    let record = |n: u64| Bytes::from(vec![n as u8; 20 * n as usize]);
+    let answers = Vec::from_iter((0..20).map(|n| process.inbox.request(append_of(record(n)))));
+    process.wait = Wait::No;
+    process.run_for(Duration::from_secs(1)).unwrap();
+    let all = process.inbox.request(read(Start::First, MIB as u32));
+    process.run_for(Duration::from_secs(2)).unwrap();
+    let Ok(Reply::Records(all)) = all.wait() else { panic!("the log can be read") };
+    let all = all.decode().unwrap();
+    assert!(all.iter().map(|it| it.payload.clone()).eq((0..16).map(record)));
+    for (n, answer) in (0..).zip(answers) {
+        match answer.wait() {
+            Ok(Reply::Appended { offsets, position, .. }) if n < 16 => {
+                assert_eq!((offsets.start.0, offsets.len(), position.index), (n, 1, all[0].index));
+            }
+            other => assert!(n >= 16 && matches!(other, Err(RequestError::Busy { .. })), "{other:?}"),
+        }
+    }
+}
+
 /// Regression: a hundred clients that read 3 MiB each cost a leader its leadership, because one turn served them all.
 #[test]
 fn a_turn_serves_a_bounded_part_of_the_waiting_reads() {

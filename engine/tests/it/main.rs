@@ -3,7 +3,6 @@
 mod apply_threads;
 mod closing;
 mod deadlines;
-mod doors;
 mod events;
 mod fixtures;
 mod golden;

@@ -110,16 +110,38 @@ fn take_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
 
 /// Appends a record with its length to the payload of a [framed](BatchHead::FRAMED) batch.
 pub fn frame_record(payload: &mut Vec<u8>, record: &[u8]) {
-    let mut len = record.len();
-    while len >= 0x80 {
-        payload.push(len as u8 | 0x80);
-        len >>= 7;
-    }
-    payload.push(len as u8);
+    put_length(record.len(), |byte| payload.push(byte));
     payload.extend_from_slice(record);
 }
 
+/// Fills `payload` with the [framed](BatchHead::FRAMED) batch of these records.
+///
+/// # Panics
+/// If its length is not the sum of their [`framed_bytes`].
+pub fn frame_records<'r>(payload: &mut [u8], records: impl Iterator<Item = &'r [u8]>) {
+    let mut at = 0;
+    for record in records {
+        put_length(record.len(), |byte| {
+            payload[at] = byte;
+            at += 1;
+        });
+        payload[at..][..record.len()].copy_from_slice(record);
+        at += record.len();
+    }
+    assert_eq!(at, payload.len(), "the records fill the payload");
+}
+
+#[inline]
+fn put_length(mut len: usize, mut put: impl FnMut(u8)) {
+    while len >= 0x80 {
+        put(len as u8 | 0x80);
+        len >>= 7;
+    }
+    put(len as u8);
+}
+
 /// The bytes that [`frame_record`] appends for a record of `len` bytes.
+#[inline]
 pub const fn framed_bytes(len: usize) -> usize {
     len + (len | 1).ilog2() as usize / 7 + 1
 }

@@ -28,7 +28,7 @@ mod session_terms;
 mod slots;
 
 pub use address::{Address, InvalidAddress};
-pub use batch::{BatchError, BatchHead, BatchRecords, frame_record, framed_bytes};
+pub use batch::{BatchError, BatchHead, BatchRecords, frame_record, frame_records, framed_bytes};
 pub use checksum::checksum;
 pub use clock::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs};
 pub use conditions::{AppendOptions, Authority, Fence, ResourceId};

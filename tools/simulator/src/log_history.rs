@@ -32,17 +32,28 @@ enum Operation {
 
 /// The history of one partition. Operations that failed, or whose outcome is unknown, are left out.
 #[derive(Clone, Default, Debug)]
-pub(crate) struct LogHistory(Vec<TimedOperation>);
+pub(crate) struct LogHistory {
+    operations: Vec<TimedOperation>,
+    /// The entries that several appends share, by index.
+    packed: BTreeMap<u64, TimedOperation>,
+}
 
 impl LogHistory {
     /// An append was acknowledged at `index`.
     pub(crate) fn appended(&mut self, called: u64, answered: u64, index: u64) {
-        self.0.push(TimedOperation { operation: Operation::Appended(index), called, answered });
+        self.operations.push(TimedOperation { operation: Operation::Appended(index), called, answered });
+    }
+
+    /// One of the appends of the entry `index` was acknowledged. They take effect at one moment, within the times of each.
+    pub(crate) fn packed(&mut self, called: u64, answered: u64, index: u64) {
+        let operation = Operation::Appended(index);
+        let entry = self.packed.entry(index).or_insert(TimedOperation { operation, called, answered });
+        (entry.called, entry.answered) = (entry.called.max(called), entry.answered.min(answered));
     }
 
     /// A read that promises to be linearizable showed the log up to `end`.
     pub(crate) fn read(&mut self, called: u64, answered: u64, end: u64) {
-        self.0.push(TimedOperation { operation: Operation::Read(end), called, answered });
+        self.operations.push(TimedOperation { operation: Operation::Read(end), called, answered });
     }
 
     /// Whether each window has an order of its operations, within their times, that explains all answers.
@@ -50,7 +61,10 @@ impl LogHistory {
     /// # Errors
     /// The window that has none.
     pub(crate) fn judge(&self) -> Result<(), String> {
-        let mut all = self.0.clone();
+        if let Some(entry) = self.packed.values().find(|entry| entry.called > entry.answered) {
+            return Err(format!("an entry was acknowledged before one of its appends was called: {entry:?}"));
+        }
+        let mut all = Vec::from_iter(self.operations.iter().chain(self.packed.values()).copied());
         // A stale read shows beside the appends that were answered just before it was called.
         all.sort_by_key(|timed| match timed.operation {
             Operation::Appended(_) => timed.answered,
@@ -142,6 +156,10 @@ mod tests {
         assert!(!holds(|history| history.read(3009, 9000, 299)), "stale");
         assert!(!holds(|history| history.read(3001, 3009, 301)), "not yet asked for");
         assert!(!holds(|history| history.appended(3001, 3009, 300)), "one index twice");
+        let share = |called| {
+            holds(|history| [6000, called].into_iter().for_each(|at| history.packed(at, at + 8, 500)))
+        };
+        assert!(share(6007) && !share(6009), "one entry for appends that do not overlap");
         let goes_back = |history: &mut LogHistory| {
             history.read(3001, 3002, 300);
             history.read(3003, 3004, 299);

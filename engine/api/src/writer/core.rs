@@ -338,7 +338,7 @@ impl WriterCore {
         entry.state = EntryState::Sent { as_first: at == 0 };
         let mut options = AppendOptions::new().session(SessionRef { session, sequence: Sequence(sequence) });
         (options.expected, options.fence) = (entry.pack.expected, self.fence);
-        Some((sequence, Request::append(self.partition, options, entry.pack.batch().clone())))
+        Some((sequence, Request::append_in_process(self.partition, options, entry.pack.batch().clone())))
     }
 
     /// Reports the entries at the front that are acknowledged, and judges a refusal behind them.

@@ -12,7 +12,7 @@ mod tests;
 pub use self::core::WriterCore;
 pub use options::WriterOptions;
 
-use crate::answer::{self, Answers, Responder, channel};
+use crate::answer::{Answers, Responder, channel};
 use crate::clock::Timer;
 use crate::own_thread::assert_may_wait;
 use crate::partition::appended;
@@ -64,7 +64,7 @@ impl Writer {
         let clock = partition.backend().clock();
         let state = Mutex::new(DriverState {
             core: WriterCore::new(partition.id(), SessionKey(clock.unique()), options, clock.now()),
-            answers: answer::queue(options.entries_in_flight),
+            answers: Answers::default(),
             waiters: VecDeque::new(),
             opening: Some(responder),
             closing: None,

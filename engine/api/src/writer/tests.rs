@@ -64,8 +64,8 @@ impl Model {
                 self.sessions.remove(session);
                 return Ok(Reply::Bounds(Default::default()));
             }
-            Request::Write(Write::Append { session: Some(once), conditions, batch, payload_crc, .. }) => {
-                (once, conditions.unwrap_or_default(), batch, *payload_crc)
+            Request::Write(Write::Append { session: Some(once), conditions, batch, .. }) => {
+                (once, conditions.unwrap_or_default(), batch, tidelog_types::checksum(batch.payload()))
             }
             other => panic!("{other:?}"),
         };

@@ -47,6 +47,25 @@ impl ProposalRun<'_> {
         self.replica
     }
 
+    /// The limit on uncommitted entries.
+    #[inline]
+    pub fn uncommitted_max(&self) -> usize {
+        usize::try_from(self.replica.config.uncommitted_entries_max).unwrap_or(usize::MAX)
+    }
+
+    /// The payload bytes with which the next entry stays below the log's quota and the limit on uncommitted bytes.
+    pub fn payload_room(&self) -> usize {
+        let Replica { state: RoleState::Leader(leader), log, config, .. } = &*self.replica else { return 0 };
+        let (state, mut room) =
+            (log.newest_state(), config.uncommitted_bytes_max.saturating_sub(leader.uncommitted_bytes));
+        if let Some(quota) = state.settings().quota_bytes {
+            room = room.min(quota.get().saturating_sub(log.size().data_at_least(state.start())));
+        }
+        usize::try_from(room)
+            .unwrap_or(usize::MAX)
+            .saturating_sub(tidelog_types::record::record_bytes(1, false))
+    }
+
     /// Admits or refuses the next proposal.
     ///
     /// # Errors

@@ -36,8 +36,9 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
         Request::Write(Write::Append { partition, session, conditions, batch, payload_crc, by: _ }) => {
             let (session, sequence) = session.map_or((0, 0), |s| (s.session.0, s.sequence.0));
             let BatchHead { format, count } = batch.head();
-            let batch =
-                u64::from(*payload_crc) | u64::from(count.min(COUNT_MAX)) << 32 | u64::from(format) << 56;
+            let crc =
+                if batch.lacks_checksum { tidelog_types::checksum(batch.payload()) } else { *payload_crc };
+            let batch = u64::from(crc) | u64::from(count.min(COUNT_MAX)) << 32 | u64::from(format) << 56;
             let kind = if conditions.is_some() { FrameKind::AppendIf } else { FrameKind::AppendRequest };
             (kind, [number, partition.0, session, sequence, batch])
         }

@@ -246,6 +246,7 @@ impl Replicas {
 
     /// Looks the replica of each run up once, and gives it the writes. Returns `false` if the line has stopped.
     fn pass_runs(&mut self, cx: &mut Context<'_>) -> bool {
+        self.writes.group();
         self.visits.begin(&self.partitions, self.writes.runs().map(|id| (id, VisitPurpose::Append)));
         while let Some(id) = self.writes.next_run() {
             self.visits.next(&self.partitions, Some(cx.wal));

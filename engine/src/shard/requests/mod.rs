@@ -35,6 +35,9 @@ impl Shard {
         if self.inbox.life_cycle.is_stopping() {
             self.stop();
         }
+        if self.inbox.is_empty() {
+            return;
+        }
         for _ in 0..COMMANDS_PER_TURN {
             if self.state.open().is_some_and(|open| open.replicas.writes.closes_inbox()) {
                 break;
@@ -42,6 +45,7 @@ impl Shard {
             let Some(command) = self.inbox.next() else { break };
             self.take_request(io, Origin::Local(command.asker), command.request);
         }
+        self.inbox.free_room();
         self.pass_writes(io);
     }
 

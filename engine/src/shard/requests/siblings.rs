@@ -6,7 +6,7 @@
 //! that address. Reads that may wait can take only a part of the slots; further ones are redirected too. A request that
 //! concerns the whole node is answered by shard 0, which asks all others.
 
-use crate::mailbox::answer::{Answers, queue};
+use crate::mailbox::answer::Answers;
 use crate::mailbox::origin::Origin;
 use crate::mailbox::shared_view::SharedView;
 use crate::model::options::Options;
@@ -87,7 +87,7 @@ impl Siblings {
     pub(in crate::shard) fn new(shared_view: Arc<SharedView>, waker: tidelog_io::Waker) -> Siblings {
         Siblings {
             shared_view,
-            answers: queue(ASKED_MAX),
+            answers: Answers::default(),
             bell: Waker::from(Arc::new(ShardWaker(waker))),
             asked: BTreeMap::new(),
             patient: 0,

@@ -1,6 +1,6 @@
 //! [`WriteQueue`]: the only place in which a write waits between its arrival at the shard and its proposal.
 //!
-//! Writes stand in one *line*, and leave it in *runs*: consecutive writes to one partition. The line stops when the WAL's
+//! Writes stand in one *line*, and leave it in *runs*: a turn's writes to one partition. The line stops when the WAL's
 //! growing batch takes no more ([`Blocked`]). A new partition must not stop it, so its requests wait in a [`HeldRequests`].
 //!
 //! - **Order.** The writes to one partition are proposed in the order of their arrival.
@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tidelog_types::{Monotonic, PartitionId};
 
-/// The number of writes that are collected before they are passed on. They stay in the processor's nearest cache.
-const COLLECTED_MAX: usize = 64;
+/// The number of writes that are collected before they are passed on.
+const COLLECTED_MAX: usize = 1024;
 /// The maximum number of requests in all holds, and of holds that begin without a request.
 const HELD_MAX: usize = 4096;
 /// The maximum payload bytes in all holds.
@@ -60,6 +60,10 @@ pub(in crate::shard) struct WriteQueue {
     blocked: Option<Blocked>,
     /// The number of paced writes in the line.
     paced: usize,
+    /// The number of writes that came since the line was last [grouped](Self::group).
+    fresh: usize,
+    /// Whether one of them has a lower partition than the write before it.
+    is_mixed: bool,
     holds: BTreeMap<(PartitionId, Lack), HeldRequests>,
     held: usize,
     held_bytes: usize,
@@ -81,6 +85,8 @@ impl WriteQueue {
         partition: PartitionId,
         request: Request,
     ) -> bool {
+        self.fresh += 1;
+        self.is_mixed |= self.line.back().is_some_and(|last| last.partition > partition);
         // The slot is filled in place. `push_back` would copy the write twice more.
         let blank = || QueuedRequest::new(Origin::Node, partition, Request::Admin(Admin::AcceptTime));
         self.line.resize_with(self.line.len() + 1, blank);
@@ -91,6 +97,15 @@ impl WriteQueue {
         slot.request = request;
         self.paced += usize::from(slot.is_paced);
         self.line.len() >= COLLECTED_MAX
+    }
+
+    /// Brings the new writes to each partition together, in their order. The writes that have waited stay in front.
+    #[inline]
+    pub(in crate::shard) fn group(&mut self) {
+        let waited = self.line.len().saturating_sub(std::mem::take(&mut self.fresh));
+        if std::mem::take(&mut self.is_mixed) {
+            self.line.make_contiguous()[waited..].sort_by_cached_key(|write| write.partition);
+        }
     }
 
     /// Whether a write to this partition would extend a run that is being collected.
@@ -336,6 +351,16 @@ mod tests {
         queue.unblock();
         assert_eq!([(); 3].map(|()| pass(&mut queue, 9)), [[3], [4], [5]]);
         assert_eq!((queue.is_empty(), queue.paced()), (true, 0));
+    }
+
+    #[test]
+    fn new_writes_are_grouped_by_partition_behind_those_that_waited() {
+        let mut queue = queue_of(&[Q, P, Q, P]);
+        queue.group();
+        let late = write(P, 5);
+        queue.push(late.origin, P, late.request);
+        queue.group();
+        assert_eq!([(); 3].map(|()| pass(&mut queue, 9)), [&[2, 4][..], &[1, 3], &[5]]);
     }
 
     #[test]

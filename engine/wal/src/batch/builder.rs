@@ -252,6 +252,23 @@ impl GrowingBatch {
         offset
     }
 
+    /// Like [`Self::put`], but frames `records` as the payload, and computes its checksum.
+    pub(crate) fn put_framed<'r>(
+        &mut self,
+        header: &RecordHeader,
+        records: impl Iterator<Item = &'r [u8]>,
+    ) -> usize {
+        let (offset, shape) = (self.at, RecordShape::of(header));
+        let payload = &mut self.next(shape.head + shape.payload)[shape.head..];
+        tidelog_types::frame_records(payload, records);
+        let payload_crc = checksum(payload);
+        self.at = offset;
+        self.put_head(&RecordHeader { payload_crc, ..*header });
+        self.at += shape.payload;
+        self.put_zeros();
+        offset
+    }
+
     /// Like [`Self::put`], for a shape that borrows its payload. The payload must begin at a multiple of 64 in memory.
     pub(crate) fn put_borrowing(
         &mut self,

@@ -33,7 +33,8 @@ impl Wal {
     /// If the entry does not follow the partition's last one, its generation is above that of the hard state, the
     /// ticket does not rise, or the payload's length is not that of `header`. Each would make wrong data durable.
     pub fn append_entry(&mut self, ticket: Ticket, header: RecordHeader, payload: &[u8]) -> Result<(), Busy> {
-        self.append_entry_as(ticket, &header, payload, RecordShape::of(&header), |growing| {
+        check_payload(&header, payload)?;
+        self.append_entry_as(ticket, &header, RecordShape::of(&header), |growing| {
             growing.put(&header, payload)
         })
     }
@@ -56,8 +57,26 @@ impl Wal {
             return self.append_entry(ticket, header, payload);
         }
         let shape = RecordShape { borrowed: whole_pages(payload).len(), ..RecordShape::of(&header) };
-        self.append_entry_as(ticket, &header, payload, shape, |growing| {
-            growing.put_borrowing(&header, payload, shape)
+        check_payload(&header, payload)?;
+        self.append_entry_as(ticket, &header, shape, |growing| growing.put_borrowing(&header, payload, shape))
+    }
+
+    /// Like [`Self::append_entry`], but the payload is the framed batch of `records`. The WAL computes its checksum.
+    ///
+    /// # Errors
+    /// [`Busy`] if the WAL cannot take it now. Nothing has changed then.
+    ///
+    /// # Panics
+    /// As [`Self::append_entry`].
+    pub fn append_framed<'r>(
+        &mut self,
+        ticket: Ticket,
+        header: RecordHeader,
+        records: impl Iterator<Item = &'r [u8]>,
+    ) -> Result<(), Busy> {
+        refuse_oversized(header.payload_len as usize)?;
+        self.append_entry_as(ticket, &header, RecordShape::of(&header), |growing| {
+            growing.put_framed(&header, records)
         })
     }
 
@@ -66,16 +85,12 @@ impl Wal {
         &mut self,
         ticket: Ticket,
         header: &RecordHeader,
-        payload: &[u8],
         shape: RecordShape,
         put: impl FnOnce(&mut GrowingBatch) -> usize,
     ) -> Result<(), Busy> {
-        refuse_oversized(payload)?;
         let core = &mut self.core;
         assert!(header.kind.is_entry(), "only entries are appended");
-        debug_assert_eq!(header.check(payload), Ok(()), "the caller has verified the payload");
-        assert_eq!(header.payload_len as usize, payload.len(), "the header is the payload's");
-        let class = class_of(header.kind, payload.len());
+        let class = class_of(header.kind, shape.payload);
         core.admit(class)?;
         let plan = core.place(std::iter::once(shape), 1, class)?;
         let log = core.partitions.of(header.partition);
@@ -101,7 +116,7 @@ impl Wal {
         };
         core.growing.span_entry(log, &span);
         core.growing.ticket(header.partition, log, ticket);
-        core.stats.copied_bytes += (payload.len() - shape.borrowed) as u64;
+        core.stats.copied_bytes += (shape.payload - shape.borrowed) as u64;
         Ok(())
     }
 
@@ -474,7 +489,7 @@ impl Wal {
         snapshot: bool,
         base: &[u8],
     ) -> Result<(), Busy> {
-        refuse_oversized(base)?;
+        refuse_oversized(base.len())?;
         let kind = if keeps { RecordKind::KnownBase } else { RecordKind::Base };
         let header = RecordHeader {
             payload_len: u32::try_from(base.len()).expect("a base is no longer than a record may be"),
@@ -675,9 +690,17 @@ fn class_of(kind: RecordKind, payload_bytes: usize) -> RecordClass {
     }
 }
 
+#[inline]
+fn check_payload(header: &RecordHeader, payload: &[u8]) -> Result<(), Busy> {
+    refuse_oversized(payload.len())?;
+    debug_assert_eq!(header.check(payload), Ok(()), "the caller has verified the payload");
+    assert_eq!(header.payload_len as usize, payload.len(), "the header is the payload's");
+    Ok(())
+}
+
 /// Refuses a payload that would fit a batch, but whose record would be invalid.
-fn refuse_oversized(payload: &[u8]) -> Result<(), Busy> {
-    if payload.len() > PAYLOAD_BYTES_MAX { Err(Busy { why: BusyWhy::TooLarge, room: 0 }) } else { Ok(()) }
+fn refuse_oversized(bytes: usize) -> Result<(), Busy> {
+    if bytes > PAYLOAD_BYTES_MAX { Err(Busy { why: BusyWhy::TooLarge, room: 0 }) } else { Ok(()) }
 }
 
 /// Asserts that an entry follows the last one, in a generation that the hard state has reached.

@@ -34,13 +34,6 @@ pub(crate) struct CommittedEntry {
     pub(crate) state: u32,
 }
 
-impl CommittedEntry {
-    /// The first append that has records in the entry.
-    pub(crate) fn ident(&self) -> Option<AppendId> {
-        appends(&self.pieces).next()
-    }
-}
-
 /// An entry that supports an answer: its kind, the offset after it, and the numbers of its extension.
 type Proof = (u8, u64, [u64; 7]);
 

@@ -162,10 +162,21 @@ impl HistoryChecker {
             || format!("partition {partition}: {ident:?} (session {session:?}) was acknowledged at {index}");
         commits.shown(*partition, index, generation, &here)?;
         let entry = commits.get(*partition, index);
-        let committed = entry.and_then(CommittedEntry::ident);
-        ensure(7, committed == Some(*ident), || format!("{}; committed there is {committed:?}", here()))?;
-        let Offsets { start, end } = done.offsets;
-        ensure(40, entry.is_some_and(|entry| (entry.offset, entry.end) == (start.0, end.0)), || {
+        let committed = || entry.into_iter().flat_map(|entry| appends(&entry.pieces));
+        ensure(7, committed().any(|it| it == *ident), || {
+            format!("{}; committed there is {:?}", here(), Vec::from_iter(committed()))
+        })?;
+        let (Offsets { start, end }, entry_end) = (done.offsets, entry.map_or(0, |entry| entry.end));
+        // Only a plain append of one record may share its entry.
+        let may_share = !self.machines && session.is_none() && expected.is_none() && fence.is_none();
+        let is_packed = |entry: &CommittedEntry| {
+            let piece = start.0.checked_sub(entry.offset).and_then(|at| entry.pieces.get(at as usize));
+            let label = piece.and_then(|piece| piece.label).map(|label| (label.ident, label.parts));
+            may_share && end == start.next() && label == Some((*ident, 1))
+        };
+        let is_alone =
+            |entry: &CommittedEntry| (entry.offset, entry.end, committed().count()) == (start.0, end.0, 1);
+        ensure(40, entry.is_some_and(|entry| is_alone(entry) || is_packed(entry)), || {
             format!("{} with the offsets {start}..{end}; committed there is {entry:?}", here())
         })?;
         ensure(30, expected.is_none_or(|expected| expected.offset == start), || {
@@ -177,13 +188,15 @@ impl HistoryChecker {
             ensure(12, before == (index, generation), || {
                 format!("{} and before that at {before:?}", here())
             })?;
+        } else if committed().count() > 1 {
+            self.logs.entry(*partition).or_default().packed(*asked_ns, self.now, index);
         } else {
             self.logs.entry(*partition).or_default().appended(*asked_ns, self.now, index);
         }
         ensure(7, index > *floor, || {
             format!("{}, though {floor} was acknowledged before it was submitted", here())
         })?;
-        self.raise(*partition, index, generation, end.0);
+        self.raise(*partition, index, generation, entry_end);
         let expected = self.result(*partition, index, commits);
         match (&done.result, expected) {
             (Some(told), expected) => {
