@@ -76,6 +76,12 @@ pub static PROFILES: &[Profile] = &[
         ],
     },
     Profile {
+        name: "endurance",
+        kind: ProfileKind::Goal,
+        summary: "Little wear of a fast flash disk under many small records. A shard writes a small batch at most once a millisecond, so an append waits up to that long on each node.",
+        sets: &[("wal.write_interval", "1ms")],
+    },
+    Profile {
         name: "tiny",
         kind: ProfileKind::Goal,
         summary: "For tests. Every bound is as low as is sensible, so that events that are rare elsewhere (a full queue, a new segment, a read from disk) happen all the time.",

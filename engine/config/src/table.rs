@@ -190,7 +190,12 @@ configuration! {
         /// last write took. Clients on the network are awaited only if the value is above 100us. 0s: no batch waits.
         batch_delay: Duration = Node, Time(ms(0), ms(10)), Given("100us");
 
-        /// Size from which a batch does not wait for writers (wal.batch_delay). A good value is what the device
+        /// Least time from the start of one write to the start of the next. Each write takes at least 8KiB, so small
+        /// records on a fast disk are mostly padding unless they wait for each other. A write after a pause is not
+        /// delayed. A writer that waits for each answer appends at most once in this time. 0s: no batch waits.
+        write_interval: Duration = Node, Time(ms(0), ms(10)), Given("0s");
+
+        /// Size from which a batch does not wait (wal.batch_delay, wal.write_interval). A good value is what the device
         /// writes in the time of one sync. Above that size it is faster to write one half of the records while the
         /// other half arrives. A batch of 2MiB never waits.
         batch_target: usize = Node, Size(PAGE, BATCH_BYTES_MAX as u64, PAGE), Given("64KiB");

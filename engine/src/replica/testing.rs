@@ -112,7 +112,7 @@ impl Services {
             wal: &mut wal,
             transport: &mut self.answers,
             reads: &mut self.reads,
-            returning: &mut BatchDelay::new(Duration::ZERO, 1),
+            returning: &mut BatchDelay::new(Duration::ZERO, Duration::ZERO, 1),
             liveness: &mut Liveness::new(Duration::from_millis(100), Duration::from_secs(1), None),
             load: &Default::default(),
             applying: &mut Default::default(),

@@ -1,4 +1,7 @@
 //! The writers that a shard has just answered: their wake-ups, and which of them a batch waits for ([`CommitDelay`]).
+//!
+//! A small batch also waits for the least interval between writes. A fast disk forms no groups by itself, so small records
+//! would be mostly padding.
 
 use crate::mailbox::origin::Origin;
 use std::task::Waker;
@@ -15,6 +18,10 @@ const ROUND_TRIP_MIN: Duration = Duration::from_micros(100);
 pub(crate) struct BatchDelay {
     delay: CommitDelay,
     awaits_clients: bool,
+    interval: Duration,
+    enough_bytes: usize,
+    /// The end of the interval that began with the last write.
+    next_write: Monotonic,
     /// The time until which the growing batch waits, as decided at the end of the last turn.
     until: Option<Monotonic>,
     /// The wakers of the answers that were stored in this turn.
@@ -22,11 +29,14 @@ pub(crate) struct BatchDelay {
 }
 
 impl BatchDelay {
-    /// Lets batches below `enough_bytes` wait for at most `longest`.
-    pub(crate) fn new(longest: Duration, enough_bytes: usize) -> BatchDelay {
+    /// Lets batches below `enough_bytes` wait for their writers for at most `longest`, and for `interval` after a write began.
+    pub(crate) fn new(longest: Duration, interval: Duration, enough_bytes: usize) -> BatchDelay {
         BatchDelay {
             delay: CommitDelay::new(longest, enough_bytes),
             awaits_clients: longest > ROUND_TRIP_MIN,
+            interval,
+            enough_bytes,
+            next_write: Monotonic(0),
             until: None,
             wakers: Vec::new(),
         }
@@ -53,7 +63,14 @@ impl BatchDelay {
 
     /// Decides at the end of a turn whether the growing batch waits. `ready_bytes` is its size if it could leave now.
     pub(crate) fn holds(&mut self, now: Monotonic, ready_bytes: Option<usize>) -> bool {
-        self.until = ready_bytes.and_then(|bytes| self.delay.wait(now, bytes));
+        self.until = ready_bytes.and_then(|bytes| {
+            let is_early = now < self.next_write && bytes < self.enough_bytes;
+            let until = if is_early { Some(self.next_write) } else { self.delay.wait(now, bytes) };
+            if until.is_none() {
+                self.next_write = now.after(self.interval);
+            }
+            until
+        });
         self.until.is_some()
     }
 
@@ -96,8 +113,16 @@ mod tests {
     #[test]
     fn clients_on_the_network_are_awaited_only_with_a_long_delay() {
         let client = Origin::Client(crate::model::transport::ClientRef { connection: 1, request: 0 });
-        assert!(!BatchDelay::new(LONGEST, ENOUGH_BYTES).counts(&client));
-        let patient = BatchDelay::new(2 * LONGEST, ENOUGH_BYTES);
+        assert!(!BatchDelay::new(LONGEST, Duration::ZERO, ENOUGH_BYTES).counts(&client));
+        let patient = BatchDelay::new(2 * LONGEST, Duration::ZERO, ENOUGH_BYTES);
         assert!(patient.counts(&client) && !patient.counts(&Origin::Node));
+    }
+
+    #[test]
+    fn a_write_after_a_pause_is_not_delayed() {
+        let mut delay = BatchDelay::new(LONGEST, Duration::from_nanos(10), ENOUGH_BYTES);
+        let until =
+            [5, 6, 15, 40, 49].map(|now| delay.holds(Monotonic(now), Some(1)).then(|| delay.deadline()));
+        assert_eq!(until.map(Option::flatten), [None, Some(Monotonic(15)), None, None, Some(Monotonic(50))]);
     }
 }

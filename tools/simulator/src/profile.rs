@@ -61,6 +61,7 @@ struct Tuning {
     starts_small: bool,
     allocate_from: u64,
     batch_delay: Duration,
+    write_interval: Duration,
     batch_bytes_target: usize,
 }
 
@@ -69,6 +70,7 @@ impl Tuning {
         starts_small: false,
         allocate_from: 512 << 10,
         batch_delay: Duration::from_micros(100),
+        write_interval: Duration::ZERO,
         batch_bytes_target: 64 << 10,
     };
 }
@@ -256,6 +258,7 @@ impl Profile {
                 batch_delay: Duration::from_micros([0, 100, 2_000, 10_000][random.below(4) as usize]),
                 batch_bytes_target: [4 << 10, 64 << 10, 4 << 20][random.below(3) as usize],
                 starts_small: random.coin(),
+                write_interval: Duration::from_millis([0, 0, 1, 5][random.below(4) as usize]),
             };
         }
     }
@@ -579,6 +582,7 @@ impl Profile {
         wal.allocate_from = self.tuning.allocate_from;
         wal.batch_max = self.batch_bytes_max();
         wal.batch_delay = self.tuning.batch_delay;
+        wal.write_interval = self.tuning.write_interval;
         wal.batch_target = self.tuning.batch_bytes_target;
         wal.in_flight = self.batches_in_flight;
         wal.checkpoint_every = CHECKPOINT_EVERY;

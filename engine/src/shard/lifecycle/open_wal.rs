@@ -74,6 +74,7 @@ impl OpenWal {
             reads: ReadScheduler::new(options.replication.catch_up_rate),
             returning: BatchDelay::new(
                 options.wal.batch_delay,
+                options.wal.write_interval,
                 options.wal.batch_target.min(BATCH_BYTES_ENOUGH),
             ),
             liveness: Liveness::new(

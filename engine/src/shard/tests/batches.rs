@@ -21,6 +21,10 @@ const ROUND_TRIP: Duration = Duration::from_micros(300);
 
 /// Returns the operations of a slow disk and the simulated time that `load` takes with these keys.
 fn cost(load: &Load, keys: &[(&str, &str)]) -> (u64, Duration) {
+    cost_on_disk(20, load, keys)
+}
+
+fn cost_on_disk(slowness: u32, load: &Load, keys: &[(&str, &str)]) -> (u64, Duration) {
     let mut config = Config::single("/data");
     for (key, value) in [("wal.segment_size", "32MiB"), ("wal.allocate_from", "0B")].iter().chain(keys) {
         config.set(key, value).unwrap();
@@ -29,7 +33,7 @@ fn cost(load: &Load, keys: &[(&str, &str)]) -> (u64, Duration) {
     let mut options = Options::from(&config);
     options.scrub.rate = 0;
     let mut process = Process::open_with(&world, options, false).unwrap().unwrap();
-    world.slow_disk(1, 20);
+    world.slow_disk(1, slowness);
     let request = append_of(Bytes::from(vec![7; load.record_bytes]));
     let (before, began) = (world.disk_ops(1), process.io.clock().now);
     let mut away: Vec<_> = (0..load.writers).map(|n| began.after(ROUND_TRIP / load.writers * n)).collect();
@@ -82,4 +86,15 @@ fn smaller_batches_take_more_writes() {
     let load = Load { writers: 7, records: 7, record_bytes: 1800 << 10 };
     let (large, small) = (cost(&load, &[]).0, cost(&load, &[("wal.batch_max", "3328KiB")]).0);
     assert!(small > large, "{large} and {small} writes");
+}
+
+#[test]
+fn the_write_interval_groups_small_records_and_delays_no_large_batch() {
+    let paced = [("wal.write_interval", "10ms")];
+    let small = Load { writers: 8, records: 400, record_bytes: 100 };
+    let (plain, (writes, time)) = (cost_on_disk(1, &small, &[]), cost_on_disk(1, &small, &paced));
+    assert!(writes * 3 < plain.0 * 2, "{} and {writes} writes", plain.0);
+    assert!((490..520).contains(&time.as_millis()), "{time:?} for 50 batches");
+    let large = Load { writers: 1, records: 20, record_bytes: 64 << 10 };
+    assert!(cost_on_disk(1, &large, &paced).1 < Duration::from_millis(100));
 }
