@@ -46,6 +46,7 @@ mod parking;
 mod plan;
 mod prefetch;
 mod preflight;
+mod quiet;
 mod receive;
 mod resolver;
 pub mod signals;
@@ -80,6 +81,7 @@ pub use preflight::{
     FileSystem, Latency, Limit, Preflight, SyncLatency, descriptor_limit, is_left_by_probe, measure_sync,
     probe,
 };
+pub use quiet::{QuietPoll, QuietSends};
 pub use receive::RecvBuffer;
 pub use space::{Space, space};
 pub use sys::{monotonic, random};
@@ -94,7 +96,8 @@ pub trait Io {
     fn submit(&mut self, tag: IoTag, op: Op);
 
     /// Starts everything submitted, waits as `wait` says for at least one completion (or the deadline, or a wake-up),
-    /// and appends all available completions to `out`. Returns their number.
+    /// and appends all available completions to `out`. Returns their number. The completion of an
+    /// [`Op::SendQuietly`] need not end the wait.
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize;
 
     /// The clocks as of the last poll.

@@ -216,6 +216,15 @@ pub enum Op {
         /// The pieces to send.
         data: Pieces,
     },
+    /// Like `Send`, for a caller that has nothing to do when it succeeds. If the kernel takes every byte at once, the
+    /// completion ends no wait: the next poll returns it, whenever that poll ends. A failure always ends a wait, and
+    /// so does the success of a send that has outlasted one poll.
+    SendQuietly {
+        /// The connection. Each may have one send of either kind in flight.
+        conn: ConnId,
+        /// The pieces to send.
+        data: Pieces,
+    },
     /// Receives at least one byte into `buffer`. Output: `Received`, with 0 bytes if the peer has closed.
     Recv {
         /// The connection. Each may have one receive in flight.
@@ -243,6 +252,7 @@ impl Op {
             | Op::Accept { .. }
             | Op::Connect { .. }
             | Op::Send { .. }
+            | Op::SendQuietly { .. }
             | Op::Recv { .. }
             | Op::Close { .. }
             | Op::CloseListener { .. } => true,

@@ -34,12 +34,14 @@ impl RecvBuffer {
     }
 
     /// The number of bytes that fit into each of the two buffers.
+    #[inline]
     fn free_each(&self) -> (usize, usize) {
         let first = self.aligned.as_ref().map_or(0, |(buffer, filled)| buffer.len().saturating_sub(*filled));
         (first, self.room.min(self.bytes.capacity() - self.bytes.len()))
     }
 
     /// The number of bytes that fit.
+    #[inline]
     pub fn free(&self) -> usize {
         let (first, second) = self.free_each();
         first + second

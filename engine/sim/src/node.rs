@@ -10,7 +10,9 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use tidelog_io::{AlignedBuf, Completion, ConnId, FileId, IoError, IoErrorKind, IoTag, ListenerId, OpenMode};
+use tidelog_io::{
+    AlignedBuf, Completion, ConnId, FileId, IoError, IoErrorKind, IoTag, ListenerId, OpenMode, QuietSends,
+};
 
 /// The point of a crash relative to an operation's effect.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -141,6 +143,7 @@ pub(crate) struct Process {
     pub(crate) number: u64,
     /// Completions for the next poll.
     pub(crate) ready: VecDeque<Completion>,
+    pub(crate) quiet: QuietSends,
     pub(crate) slots: BTreeMap<u64, InFlight>,
     pub(crate) files: BTreeMap<FileId, OpenFile>,
     pub(crate) conns: BTreeMap<ConnId, Endpoint>,
@@ -265,7 +268,7 @@ impl Node {
         if self.offered {
             return None;
         }
-        let wanted = if run.ready.is_empty() { self.deadline? } else { 0 };
+        let wanted = if run.quiet.ends_wait(run.ready.len()) { 0 } else { self.deadline? };
         Some(wanted.max(self.busy_until).max(self.paused_until))
     }
 

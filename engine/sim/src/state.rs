@@ -220,6 +220,7 @@ impl WorldState {
             node.graves.entry(run).or_default().push_back(cancelled(tag, "the process is gone"));
             return;
         }
+        let quiet = node.run.as_ref().map(|run| run.quiet.poll_of(&op)).unwrap_or_default();
         let at = self.local(id);
         self.note_submission(at, id, tag, &op);
         match op {
@@ -235,7 +236,9 @@ impl WorldState {
                     self.connect(at, id, tag, address);
                 }
             }
-            Op::Send { conn, data } => self.send(at, id, tag, conn, data),
+            Op::Send { conn, data } | Op::SendQuietly { conn, data } => {
+                self.send(at, id, (tag, quiet), conn, data)
+            }
             Op::Recv { conn, buffer } => self.recv(at, id, tag, conn, buffer),
             Op::Close { conn } => self.close(at, id, tag, conn),
             Op::CloseFile { file } => {
@@ -280,7 +283,9 @@ impl WorldState {
             Op::Listen { address } => ("listen", u64::from(address.port()), 0, 0),
             Op::Accept { listener } => ("accept", listener.0, 0, 0),
             Op::Connect { address } => ("connect", u64::from(address.port()), 0, 0),
-            Op::Send { conn, data } => ("send", conn.0, crate::file::total(data), u64::from(crc(data))),
+            Op::Send { conn, data } | Op::SendQuietly { conn, data } => {
+                ("send", conn.0, crate::file::total(data), u64::from(crc(data)))
+            }
             Op::Recv { conn, buffer } => ("receive", conn.0, buffer.free() as u64, 0),
             Op::Close { conn } => ("close", conn.0, 0, 0),
             Op::CloseListener { listener } => ("close listener", listener.0, 0, 0),
@@ -439,8 +444,8 @@ impl WorldState {
         };
         loop {
             let Some(node) = self.nodes.get_mut(&id) else { return 0 };
-            let ready = match &mut node.run {
-                Some(current) if current.number == run => &mut current.ready,
+            let (ready, quiet) = match &mut node.run {
+                Some(current) if current.number == run => (&mut current.ready, &mut current.quiet),
                 _ => {
                     // A dead process must not hang, so it gets the completions of its cancelled operations.
                     let grave = node.graves.remove(&run).unwrap_or_default();
@@ -458,7 +463,8 @@ impl WorldState {
                 self.run_event(id, key);
                 continue;
             }
-            if count > 0 || deadline.is_some_and(|deadline| deadline <= present) {
+            if quiet.ends_wait(count) || deadline.is_some_and(|deadline| deadline <= present) {
+                quiet.end_poll();
                 let at = node.busy_until;
                 let done: Vec<Completion> = ready.drain(..).collect();
                 for completion in &done {

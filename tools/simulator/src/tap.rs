@@ -97,7 +97,9 @@ impl TapIo {
                 (data.iter().map(|piece| piece.len() as u64).sum(), batch)
             }
             Op::Sync { file } => (0, of_wal && self.logs.contains(file)),
-            Op::Send { data, .. } => (data.iter().map(|piece| piece.len() as u64).sum(), false),
+            Op::Send { data, .. } | Op::SendQuietly { data, .. } => {
+                (data.iter().map(|piece| piece.len() as u64).sum(), false)
+            }
             Op::Read { buffer, .. } => (buffer.len() as u64, false),
             Op::Recv { buffer, .. } => (buffer.free() as u64, false),
             _ => (0, false),

@@ -57,6 +57,10 @@ impl HostedBackEnd for BlockingIo {
         self.watch(Some(Duration::ZERO)) == 0 && self.hopeful.is_empty() && self.ready.is_empty()
     }
 
+    fn quiet_completions(&self) -> usize {
+        self.quiet.returned()
+    }
+
     fn leave(&mut self) -> Option<Monotonic> {
         None
     }

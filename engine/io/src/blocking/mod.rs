@@ -16,7 +16,8 @@ use crate::sys::{self, Entropy};
 use crate::table::HandleTable;
 use crate::waking::WakeFd;
 use crate::{
-    BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoOptions, Op, Output, SyncMode,
+    BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoOptions, Op, Output, QuietSends,
+    SyncMode,
 };
 use crate::{IoTag, Wait, Waker};
 use core::time::Duration;
@@ -39,6 +40,7 @@ pub struct BlockingIo {
     dials: usize,
     bell: WakeFd,
     ready: Vec<Completion>,
+    quiet: QuietSends,
     clock: Clock,
     entropy: Entropy,
     pool: BufferPool,
@@ -73,6 +75,7 @@ impl BlockingIo {
             dials: 0,
             bell,
             ready: Vec::new(),
+            quiet: QuietSends::default(),
             clock: sys::clock(),
             entropy: Entropy::new(),
             pool: BufferPool::new(options.pool_idle_bytes),
@@ -130,7 +133,7 @@ impl Io for BlockingIo {
                 Wait::Until(deadline) | Wait::Briefly(deadline) => Some(deadline.since(sys::monotonic())),
                 Wait::Forever => None,
             };
-            let idle = self.ready.is_empty() && !woken;
+            let idle = !self.quiet.ends_wait(self.ready.len()) && !woken;
             if idle && left != Some(Duration::ZERO) {
                 if self.bell.begin_sleep() {
                     self.watch(left);
@@ -146,11 +149,12 @@ impl Io for BlockingIo {
             if !self.resolver.is_idle() {
                 self.poll_resolver();
             }
-            if !self.ready.is_empty() || woken || left == Some(Duration::ZERO) {
+            if self.quiet.ends_wait(self.ready.len()) || woken || left == Some(Duration::ZERO) {
                 break;
             }
         }
         self.clock = sys::clock();
+        self.quiet.end_poll();
         let count = self.ready.len();
         out.append(&mut self.ready);
         count

@@ -6,7 +6,9 @@
 use super::BlockingIo;
 use crate::sys::{self, Errno, RawAddress, cancelled, check, misuse, socket_error, uninterrupted};
 use crate::waking::WakeFd;
-use crate::{ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, PIECES_MAX, Pieces, RecvBuffer};
+use crate::{
+    ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, PIECES_MAX, Pieces, QuietPoll, RecvBuffer,
+};
 use core::time::Duration;
 use std::collections::VecDeque;
 use std::net::{SocketAddr, TcpStream};
@@ -91,7 +93,7 @@ pub(super) struct Conn {
     fd: TcpStream,
     peer: SocketAddr,
     connect: Option<IoTag>,
-    send: Option<(IoTag, Pieces, usize)>,
+    send: Option<(IoTag, Pieces, usize, QuietPoll)>,
     receive: Option<(IoTag, RecvBuffer)>,
     /// The last known readiness. It may be optimistic.
     writable: bool,
@@ -110,6 +112,7 @@ pub(super) struct Listener {
 
 impl BlockingIo {
     pub(super) fn begin_socket(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
+        let quiet = self.quiet.poll_of(&op);
         match op {
             Op::Listen { address } => {
                 let Some(address) = self.resolver.socket(tag, true, address, || self.bell.waker())? else {
@@ -147,7 +150,7 @@ impl BlockingIo {
                     self.connect(tag, address)?;
                 }
             }
-            Op::Send { conn: ConnId(id), data } => {
+            Op::Send { conn: ConnId(id), data } | Op::SendQuietly { conn: ConnId(id), data } => {
                 let conn = self.open_conn("send", id)?;
                 if conn.send.is_some() {
                     return Err(misuse("send", conn.peer, "a send is in flight"));
@@ -156,7 +159,7 @@ impl BlockingIo {
                     self.finish(tag, Ok(Output::Done));
                     return Ok(());
                 }
-                conn.send = Some((tag, data, 0));
+                conn.send = Some((tag, data, 0, quiet));
                 self.queue_conn(id);
             }
             Op::Recv { conn: ConnId(id), buffer } => {
@@ -363,8 +366,11 @@ impl BlockingIo {
             return self.finish(tag, outcome);
         }
         if let Some(result) = conn.try_send()
-            && let Some((tag, ..)) = conn.send.take()
+            && let Some((tag, .., quiet)) = conn.send.take()
         {
+            if result.is_ok() {
+                self.quiet.succeeded(quiet);
+            }
             let result = result.map(|()| Output::Done).map_err(|errno| socket_error(errno, "send", peer));
             self.finish(tag, result);
         }
@@ -384,7 +390,7 @@ impl Conn {
     /// Continues the pending send. Returns its result once it has finished.
     fn try_send(&mut self) -> Option<Result<(), Errno>> {
         let fd = self.fd.as_raw_fd();
-        let (_, data, sent) = self.send.as_mut()?;
+        let (_, data, sent, _) = self.send.as_mut()?;
         let bytes: usize = data.iter().map(|piece| piece.len()).sum();
         while self.writable && *sent < bytes {
             let mut pieces: Vec<libc::iovec> = Vec::with_capacity(data.len().min(PIECES_MAX));

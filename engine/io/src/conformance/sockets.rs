@@ -16,6 +16,9 @@ pub(super) const CHECKS: &[Check] = &[
     ("sockets: close ends a pending receive", close_ends_receive),
     ("sockets: close ends a pending accept", close_ends_accept),
     ("sockets: sending to a closed peer fails", send_to_closed_peer),
+    ("sockets: a quiet send ends no wait", quiet_send),
+    ("sockets: a quiet send that stalls loses no byte, and its end ends a wait", stalled_quiet_send),
+    ("sockets: a quiet send that fails ends a wait", failed_quiet_send),
     ("sockets: nobody listens", refused),
     ("sockets: a host name", host_name),
     ("sockets: an address in use", address_in_use),
@@ -160,6 +163,76 @@ fn send_to_closed_peer(b: &mut Bench) {
         }
     }
     demand!(b, failed == Some(IoErrorKind::Disconnected), "sending fails as disconnected");
+    b.hang_up(listener, &[near]);
+}
+
+fn quiet_send(b: &mut Bench) {
+    let (listener, address) = b.listen();
+    let (near, far) = b.connect(listener, address);
+    let word = || Op::SendQuietly { conn: near, data: vec![Bytes::from_static(b"word")].into() };
+    let (send, until) = (b.submit(word()), b.setup.io.clock().now.after(Duration::from_millis(20)));
+    demand!(b, b.poll(Wait::Until(until)) == 1, "the poll that starts it returns it");
+    demand!(b, b.setup.io.clock().now >= until, "the wait lasts until its deadline");
+    b.wait_ok(send);
+    let send = b.submit(word());
+    demand!(b, b.poll(Wait::No) == 1, "a poll that does not wait returns it too");
+    b.wait_ok(send);
+    demand!(b, b.receive_exactly(far, 8) == b"wordword", "the bytes arrive");
+    // The close does not wait for a poll to end.
+    b.submit(word());
+    let close = b.submit(Op::Close { conn: near });
+    demand!(b, wait_for_wake_up(b, close).is_ok(), "it is closed");
+    b.hang_up(listener, &[far]);
+}
+
+/// Waits for an operation whose completion must end the wait.
+fn wait_for_wake_up(b: &mut Bench, tag: crate::IoTag) -> Result<Output, crate::IoError> {
+    let until = b.setup.io.clock().now.after(super::PATIENCE);
+    let result = b.wait(tag);
+    demand!(b, b.setup.io.clock().now < until, "the completion ends the wait");
+    result
+}
+
+fn stalled_quiet_send(b: &mut Bench) {
+    const BYTES: usize = 50_001;
+    let (listener, address) = b.listen();
+    let all: Bytes = (0..BYTES).map(|at| pattern(5, at)).collect();
+    for pieces in [vec![all.clone()], vec![all.slice(..9), all.slice(9..)]] {
+        let (near, far) = b.connect(listener, address);
+        let mut sends = 0;
+        let stalled = loop {
+            let send = b.submit(Op::SendQuietly { conn: near, data: pieces.clone().into() });
+            sends += 1;
+            if b.poll(Wait::No) == 0 {
+                break send;
+            }
+            b.wait_ok(send);
+            demand!(b, sends < 10_000, "a connection holds a bounded number of bytes");
+        };
+        let mut got = Vec::new();
+        while !b.done.contains_key(&stalled) && got.len() < sends * BYTES {
+            got.extend(b.receive(far, 1 << 20));
+        }
+        demand!(b, wait_for_wake_up(b, stalled).is_ok(), "it succeeds");
+        b.ok(Op::Close { conn: near });
+        got.extend(b.receive_exactly(far, (sends * BYTES).saturating_sub(got.len())));
+        demand!(b, got == all.repeat(sends) && b.receive(far, 1).is_empty(), "every byte once, in order");
+        b.ok(Op::Close { conn: far });
+    }
+    b.hang_up(listener, &[]);
+}
+
+fn failed_quiet_send(b: &mut Bench) {
+    let (listener, address) = b.listen();
+    let (near, far) = b.connect(listener, address);
+    b.ok(Op::Close { conn: far });
+    let data = || vec![Bytes::from_static(&[7; 4096])].into();
+    let is_broken = (0..1000).any(|_| {
+        let send = b.submit(Op::Send { conn: near, data: data() });
+        b.wait(send).is_err()
+    });
+    let send = b.submit(Op::SendQuietly { conn: near, data: data() });
+    demand!(b, is_broken && wait_for_wake_up(b, send).is_err(), "it fails");
     b.hang_up(listener, &[near]);
 }
 

@@ -38,9 +38,12 @@ impl<'a> GuestIo<'a> {
         Ok(GuestIo { visit, inner, back_end, files: FileThread::new(options, visit.bell.clone()) })
     }
 
-    fn collect(&mut self, out: &mut Vec<Completion>) {
+    /// Appends the available completions. Returns whether one of them ends a wait.
+    fn collect(&mut self, out: &mut Vec<Completion>) -> bool {
+        let before = out.len();
         self.inner.poll(Wait::No, out);
         self.files.collect(out);
+        out.len() - before > self.inner.quiet_completions()
     }
 
     /// Returns to the host until something may have happened. Returns `true` if a waker was called.
@@ -84,22 +87,22 @@ impl Io for GuestIo<'_> {
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
         let before = out.len();
+        let mut woken = false;
         if sys::monotonic() >= self.visit.until.get() {
             // The kernel works on the submissions while the host runs its other tasks.
-            self.collect(out);
+            woken |= self.collect(out);
             self.visit.pause(Next::Again);
         }
-        let mut woken = false;
         loop {
             woken |= self.visit.bell.take_wakeup();
             // This also reads the clocks, so the caller never sees a time from before a pause.
-            self.collect(out);
+            woken |= self.collect(out);
             let is_due = match wait {
                 Wait::No => true,
                 Wait::Until(deadline) | Wait::Briefly(deadline) => self.inner.clock().now >= deadline,
                 Wait::Forever => false,
             };
-            if out.len() > before || woken || is_due {
+            if woken || is_due {
                 return out.len() - before;
             }
             woken = self.idle(wait);

@@ -201,6 +201,9 @@ pub(crate) trait HostedBackEnd: Io {
     /// Whether a poll would find nothing to do. If so, the next event signals the eventfd.
     fn is_quiet(&mut self) -> bool;
 
+    /// The number of completions of the last poll that end no wait.
+    fn quiet_completions(&self) -> usize;
+
     /// Continues to end the operations in flight. Returns the time until which to wait for more of them, if any.
     fn leave(&mut self) -> Option<Monotonic>;
 }

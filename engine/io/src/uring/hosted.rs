@@ -26,6 +26,10 @@ impl HostedBackEnd for UringIo {
         self.ready.is_empty() && self.ring.is_quiet()
     }
 
+    fn quiet_completions(&self) -> usize {
+        self.quiet.returned()
+    }
+
     fn leave(&mut self) -> Option<Monotonic> {
         self.advance_shutdown()
     }

@@ -13,6 +13,7 @@
 //!
 //! The back-end must be used and dropped on the thread that opened it.
 
+mod attempts;
 mod files;
 mod hosted;
 mod leaving;
@@ -32,8 +33,10 @@ use crate::table::HandleTable;
 use crate::waking::WakeFd;
 use crate::{
     BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoErrorKind, IoOptions, Op, Output,
+    QuietSends,
 };
 use crate::{IoClass, IoTag, SyncMode, Wait, Waker};
+use attempts::Attempts;
 use core::time::Duration;
 use files::File;
 use io_uring::{opcode, types};
@@ -49,7 +52,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use tidelog_types::{Clock, Monotonic};
 
-/// User data of the wake-up read, and of cancellations. Slots and loans have smaller numbers.
+/// User data of the wake-up read, and of cancellations. Slots, attempts and loans have smaller numbers.
 const BELL: u64 = u64::MAX;
 const CANCELLATION: u64 = u64::MAX - 1;
 
@@ -77,6 +80,7 @@ pub struct UringIo {
     polled: Option<PolledRing>,
     slots: OpSlots,
     loans: Loans,
+    attempts: Attempts,
     /// Eight bytes that the wake-up read fills. Never read.
     bell_word: Box<u64>,
     bell_armed: bool,
@@ -96,6 +100,7 @@ pub struct UringIo {
     /// Connects and accepts in flight.
     dials: usize,
     ready: Vec<Completion>,
+    quiet: QuietSends,
     clock: Clock,
     /// The time of the thread's last pause.
     rested: Monotonic,
@@ -161,6 +166,8 @@ impl UringIo {
             polled,
             slots: OpSlots::new(slots),
             loans: Loans::new(features.zero_copy_sends),
+            // Both came with Linux 6.1, and only the operation can be probed.
+            attempts: Attempts::new(features.zero_copy_sends),
             bell_word: Box::new(0),
             bell_armed: false,
             bell,
@@ -175,6 +182,7 @@ impl UringIo {
             socket_operations: 0,
             dials: 0,
             ready: Vec::new(),
+            quiet: QuietSends::default(),
             clock: sys::clock(),
             rested: Monotonic::default(),
             busy_since: Monotonic::default(),
@@ -288,6 +296,10 @@ impl UringIo {
             BELL => self.bell_armed = false,
             CANCELLATION => {}
             loan if Loans::is_loan(loan) => self.settle_loan(loan, result, flags),
+            attempt if Attempts::is_attempt(attempt) => {
+                let at = self.attempts.failed(attempt);
+                self.settle(u64::from(at) << 1, result, 0);
+            }
             slot => {
                 let (at, part) = ((slot >> 1) as u32, slot & 1);
                 let slot = self.slots.get(at);
@@ -303,11 +315,15 @@ impl UringIo {
     }
 
     fn settle_all(&mut self) {
+        let is_submitted = self.ring.is_submitted();
         let reaped = self.ring.reap();
         for entry in &reaped {
             self.settle(entry.user_data(), entry.result(), entry.flags());
         }
         self.ring.give_back(reaped);
+        while is_submitted && let Some((at, result)) = self.attempts.pop_succeeded() {
+            self.settle(u64::from(at) << 1, result, 0);
+        }
         if let Some(polled) = &mut self.polled {
             polled.poll_device();
             self.settle_polled();
@@ -455,8 +471,8 @@ impl Io for UringIo {
         let mut woken = self.bell.take_wakeup();
         loop {
             let stay = remaining_wait(wait);
-            let idle = self.ready.is_empty() && !woken && !self.ring.has_completions();
-            let waits = idle && !matches!(stay, KernelWait::No);
+            let idle = !self.quiet.ends_wait(self.ready.len()) && !woken && !self.ring.has_completions();
+            let waits = idle && !self.attempts.is_overdue() && !matches!(stay, KernelWait::No);
             if waits {
                 woken = self.wait(wait);
             } else {
@@ -470,11 +486,13 @@ impl Io for UringIo {
             if !self.resolver.is_idle() {
                 self.poll_resolver();
             }
-            if !self.ready.is_empty() || woken || matches!(stay, KernelWait::No) {
+            if self.quiet.ends_wait(self.ready.len()) || woken || matches!(stay, KernelWait::No) {
                 break;
             }
         }
         self.clock = sys::clock();
+        self.quiet.end_poll();
+        self.attempts.end_poll();
         let count = self.ready.len();
         out.append(&mut self.ready);
         count

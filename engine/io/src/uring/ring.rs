@@ -211,6 +211,11 @@ impl Ring {
         unsafe { self.ring.submission().push_multiple(entries) }.is_ok()
     }
 
+    /// Whether the kernel has taken all queued entries.
+    pub(super) fn is_submitted(&mut self) -> bool {
+        self.ring.submission().is_empty()
+    }
+
     /// Whether completions are available without entering the kernel.
     pub(super) fn has_completions(&mut self) -> bool {
         !self.ring.completion().is_empty()

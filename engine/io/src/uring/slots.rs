@@ -4,7 +4,7 @@
 //! write, a message header) and to its buffers. Slots are therefore allocated once and never move. A slot is
 //! emptied only after all completions that it awaits.
 
-use crate::{AlignedBuf, IoError, IoTag, OpenMode, Pieces, RecvBuffer};
+use crate::{AlignedBuf, IoError, IoTag, OpenMode, Pieces, QuietPoll, RecvBuffer};
 use bytes::Bytes;
 use std::ffi::CString;
 use std::mem;
@@ -78,6 +78,9 @@ pub(super) enum SubmittedOp {
         bytes: usize,
         /// Whether the next entry may be a zero-copy send. Only the first one may.
         lends: bool,
+        /// Whether the next entry may be an attempt. Only the first one may.
+        attempts: bool,
+        quiet: QuietPoll,
     },
     Recv {
         conn: u64,

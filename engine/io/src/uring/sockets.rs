@@ -6,6 +6,7 @@ use super::slots::SubmittedOp;
 use crate::sys::{self, RawAddress, cancelled, misuse, socket_error};
 use crate::{ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output};
 use io_uring::opcode;
+use io_uring::squeue::Flags;
 use io_uring::types::Fd;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -31,6 +32,7 @@ pub(super) struct Listener {
 
 impl UringIo {
     pub(super) fn begin_socket(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
+        let quiet = self.quiet.poll_of(&op);
         let work = match op {
             Op::Listen { address } => {
                 let Some(address) = self.resolver.socket(tag, true, address, || self.bell.waker())? else {
@@ -65,7 +67,7 @@ impl UringIo {
                 self.dials += 1;
                 SubmittedOp::Connect { socket, address, raw: Box::new(RawAddress::new(address)) }
             }
-            Op::Send { conn: ConnId(id), data } => {
+            Op::Send { conn: ConnId(id), data } | Op::SendQuietly { conn: ConnId(id), data } => {
                 let conn = self.open_conn("send", id)?;
                 if conn.sends {
                     return Err(misuse("send", conn.peer, "a send is in flight"));
@@ -76,7 +78,8 @@ impl UringIo {
                     return Ok(());
                 }
                 conn.sends = true;
-                SubmittedOp::Send { conn: id, data, sent: 0, bytes, lends: conn.lends }
+                let (lends, attempts) = (conn.lends, self.quiet.is_quiet(quiet));
+                SubmittedOp::Send { conn: id, data, sent: 0, bytes, lends, attempts, quiet }
             }
             Op::Recv { conn: ConnId(id), buffer } => {
                 let conn = self.open_conn("receive", id)?;
@@ -179,7 +182,7 @@ impl UringIo {
             _ => Some(-1),
         };
         let fd = Fd(fd.expect("a socket is not closed while an operation uses it"));
-        let mut loan = None;
+        let (mut loan, mut attempt) = (None, None);
         let entry = match &mut slot.work {
             SubmittedOp::Accept { .. } => opcode::Accept::new(fd, std::ptr::null_mut(), std::ptr::null_mut())
                 .flags(libc::SOCK_CLOEXEC)
@@ -187,10 +190,14 @@ impl UringIo {
             SubmittedOp::Connect { socket, raw, .. } => {
                 opcode::Connect::new(Fd(socket.as_raw_fd()), raw.as_ptr(), raw.bytes).build()
             }
-            SubmittedOp::Send { conn, data, sent, bytes, lends } => {
+            SubmittedOp::Send { conn, data, sent, bytes, lends, attempts, .. } => {
                 if std::mem::take(lends) {
                     loan = self.loans.lend(at, *conn, data, *bytes);
                 }
+                if std::mem::take(attempts) && loan.is_none() {
+                    attempt = self.attempts.begin(at, data.len(), *bytes);
+                }
+                let flags = if attempt.is_some() { SEND_FLAGS | libc::MSG_DONTWAIT } else { SEND_FLAGS };
                 slot.pieces.clear();
                 sys::gather(data, *sent, &mut slot.pieces);
                 slot.header.msg_iov = slot.pieces.as_mut_ptr();
@@ -198,13 +205,13 @@ impl UringIo {
                 if loan.is_some() {
                     opcode::SendMsgZc::new(fd, &raw const slot.header)
                         .ioprio(REPORT_USAGE)
-                        .flags(SEND_FLAGS as u32)
+                        .flags(flags as u32)
                         .build()
                 } else if let [piece] = slot.pieces.as_slice() {
                     let bytes = piece.iov_len.min(1 << 30) as u32;
-                    opcode::Send::new(fd, piece.iov_base.cast(), bytes).flags(SEND_FLAGS).build()
+                    opcode::Send::new(fd, piece.iov_base.cast(), bytes).flags(flags).build()
                 } else {
-                    opcode::SendMsg::new(fd, &raw const slot.header).flags(SEND_FLAGS as u32).build()
+                    opcode::SendMsg::new(fd, &raw const slot.header).flags(flags as u32).build()
                 }
             }
             SubmittedOp::Recv { buffer, .. } => match buffer.pieces() {
@@ -221,10 +228,12 @@ impl UringIo {
             },
             _ => unreachable!("a file's work in a socket's slot"),
         };
+        let entry = if attempt.is_some() { entry.flags(Flags::SKIP_SUCCESS) } else { entry };
         slot.awaited = 1;
         // SAFETY: the entry points to memory that the slot owns, or to a buffer in it whose memory does not move. The
-        // slot is emptied only when its completion has been reaped. A loan holds the buffers beyond that.
-        unsafe { self.ring.push(&[entry.user_data(loan.unwrap_or(u64::from(at) << 1))]) };
+        // slot is emptied only when its completion has been reaped, or the kernel has finished its attempt.
+        // A loan holds the buffers beyond that.
+        unsafe { self.ring.push(&[entry.user_data(loan.or(attempt).unwrap_or(u64::from(at) << 1))]) };
     }
 
     /// Handles one completion of a zero-copy send.
@@ -293,10 +302,11 @@ impl UringIo {
                 };
                 self.finish(tag, outcome);
             }
-            SubmittedOp::Send { conn, sent, bytes, .. } => {
+            SubmittedOp::Send { conn, sent, bytes, quiet, .. } => {
                 let Some(entry) = self.conns.get_mut(conn) else { return };
                 entry.sends = false;
                 let outcome = if sent == bytes {
+                    self.quiet.succeeded(quiet);
                     Ok(Output::Done)
                 } else if entry.closing.is_some() {
                     Err(cancelled("send", entry.peer))
@@ -398,5 +408,20 @@ mod tests {
         }
         drop(io);
         assert!(reader.join().unwrap().unwrap() == payload.repeat(2));
+    }
+
+    #[test]
+    fn the_kernel_posts_no_completion_for_a_quiet_send() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut io = UringIo::open(&IoOptions::small()).unwrap();
+        let address = listener.local_addr().unwrap().into();
+        let Ok(Output::Connected { conn, .. }) = Foreground::new(&mut io).run(Op::Connect { address }) else {
+            panic!("not connected")
+        };
+        io.submit(IoTag::net(0), Op::SendQuietly { conn, data: [Bytes::from("word")].into() });
+        io.ring.enter(crate::uring::ring::KernelWait::No);
+        listener.accept().unwrap().0.read_exact(&mut [0; 4]).unwrap();
+        assert_eq!(io.ring.has_news(), io.capabilities.ring.is_some_and(|ring| !ring.zero_copy_sends));
+        assert_eq!(io.poll(Wait::No, &mut Vec::new()), 1);
     }
 }

@@ -12,7 +12,7 @@ use crate::state::WorldState;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use tidelog_io::{Completion, ConnId, IoErrorKind, IoTag, ListenerId, Output, Pieces, RecvBuffer};
+use tidelog_io::{Completion, ConnId, IoErrorKind, IoTag, ListenerId, Output, Pieces, QuietPoll, RecvBuffer};
 use tidelog_types::Address;
 
 /// The size of an unfinished frame above which a stream is treated as unframed.
@@ -67,7 +67,7 @@ pub(crate) struct Endpoint {
     peer_node: u64,
     peer_conn: ConnId,
     peer_address: SocketAddr,
-    sending: Option<IoTag>,
+    sending: Option<(IoTag, QuietPoll)>,
     outbox: VecDeque<SendAction>,
     /// An unfinished frame.
     assembly: Vec<u8>,
@@ -84,7 +84,7 @@ pub(crate) struct Endpoint {
 
 impl Endpoint {
     pub(crate) fn tags(&self) -> Vec<IoTag> {
-        self.sending.iter().copied().chain(self.receiving.iter().map(|r| r.tag)).collect()
+        self.sending.iter().map(|(tag, _)| *tag).chain(self.receiving.iter().map(|r| r.tag)).collect()
     }
 
     /// Marks the connection as broken and fails its pending operations.
@@ -94,7 +94,7 @@ impl Endpoint {
         self.outbox.clear();
         self.assembly = Vec::new();
         let subject = self.peer_address.to_string();
-        let send = self.sending.take().map(|t| failed(t, kind, "send", &subject, message));
+        let send = self.sending.take().map(|(t, _)| failed(t, kind, "send", &subject, message));
         let recv = self.receiving.take().map(|r| failed(r.tag, kind, "receive", &subject, message));
         send.into_iter().chain(recv).collect()
     }
@@ -303,13 +303,20 @@ impl WorldState {
         }
     }
 
-    pub(crate) fn send(&mut self, at: u64, id: u64, tag: IoTag, conn: ConnId, data: Pieces) {
+    pub(crate) fn send(
+        &mut self,
+        at: u64,
+        id: u64,
+        (tag, quiet): (IoTag, QuietPoll),
+        conn: ConnId,
+        data: Pieces,
+    ) {
         let refused = match self.endpoint(id, conn) {
             None => Some((IoErrorKind::Other, "no such connection")),
             Some(end) if end.broken => Some((IoErrorKind::Disconnected, "connection reset")),
             Some(end) if end.sending.is_some() => Some((IoErrorKind::Other, "a send is in flight already")),
             Some(end) => {
-                end.sending = Some(tag);
+                end.sending = Some((tag, quiet));
                 None
             }
         };
@@ -378,8 +385,14 @@ impl WorldState {
             let Some(end) = self.endpoint(id, conn) else { return };
             match end.outbox.front_mut() {
                 None => {
-                    if let Some(tag) = end.sending.take() {
-                        self.complete_soon(at, id, Completion { tag, result: Ok(Output::Done) });
+                    let Some((tag, quiet)) = end.sending.take() else { return };
+                    let done = Completion { tag, result: Ok(Output::Done) };
+                    match self.run(id).filter(|run| run.quiet.is_quiet(quiet)) {
+                        Some(run) => {
+                            run.quiet.succeeded(quiet);
+                            run.ready.push_back(done);
+                        }
+                        None => self.complete_soon(at, id, done),
                     }
                     return;
                 }

@@ -351,3 +351,21 @@ fn a_paused_process_gets_its_mail_later() {
     net.run_for(2 * SECOND);
     assert_eq!(net.peer(2).got, b"wake up");
 }
+
+#[test]
+fn a_quiet_send_starts_a_turn_only_if_it_has_outlasted_one() {
+    for (bytes, sent) in [(100, [0, 1, 1]), (4 * WorldConfig::default().window_bytes, [0, 0, 1])] {
+        let mut net = Net::connected(World::new(1));
+        let conn = net.peer(1).conn.unwrap();
+        net.peer(2).reads = false;
+        net.peer(1).io.submit(SEND, Op::SendQuietly { conn, data: [Bytes::from(stream(bytes))].into() });
+        net.run_for(SECOND);
+        let asleep = net.peer(1).sent;
+        net.peer(1).turn();
+        let woken = net.peer(1).sent;
+        net.peer(2).reads = true;
+        net.peer(2).receive();
+        net.run_for(SECOND);
+        assert_eq!([asleep, woken, net.peer(1).sent], sent);
+    }
+}
