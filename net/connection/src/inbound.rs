@@ -14,7 +14,7 @@
 use bytes::{Buf, Bytes, BytesMut};
 use std::mem::{replace, take};
 use tidelog_io::{AlignedBuf, BufferPool, RecvBuffer};
-use tidelog_protocol::frame::{FrameHeader, HEADER_BYTES, WireError, padded};
+use tidelog_protocol::frame::{FrameHeader, FrameKind, HEADER_BYTES, WireError, padded};
 use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
 
 /// The buffer is halved after this many consecutive receives that left most of it empty.
@@ -27,12 +27,13 @@ const SINGLY_MAX: u8 = 16;
 pub const GROWTH: usize = 4;
 
 /// The part of a frame that has not arrived completely.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum AwaitedPart {
     Header,
-    Meta(FrameHeader),
-    Payload(FrameHeader),
-    Nothing(FrameHeader),
+    /// The frame from its header on, without a large payload.
+    Body,
+    LargePayload,
+    Nothing,
 }
 
 /// Receive buffers and framing of one connection.
@@ -40,15 +41,19 @@ enum AwaitedPart {
 pub struct Inbound {
     pool: BufferPool,
     awaits: AwaitedPart,
-    /// The bytes from the awaited part on, or from the end of `aligned` on.
+    /// The header of the current frame, once it has arrived.
+    header: FrameHeader,
+    /// The length of the awaited part, with its padding.
+    awaited: usize,
+    /// The bytes from the awaited part on, or from the end of `aligned` on. A frame without payload is read in place.
     bytes: BytesMut,
     /// The other buffer for small frames. It is empty, and its memory may still be in use.
     spare: BytesMut,
     /// The buffer of the large payload that is arriving, and the number of bytes in it.
     aligned: Option<(AlignedBuf, usize)>,
-    /// The parts of the current frame that have arrived, without padding.
-    meta: BytesMut,
-    payload: Bytes,
+    /// The metadata and the payload of the current frame without padding, if it has a payload.
+    meta: Vec<u8>,
+    payload: Option<Bytes>,
     /// The number of frames that are still to be received one by one.
     singly: u8,
     /// The bytes before the payload in the last large frame.
@@ -76,11 +81,13 @@ impl Inbound {
         Inbound {
             pool,
             awaits: AwaitedPart::Header,
+            header: FrameHeader::new(FrameKind::Keepalive, [0; 5]),
+            awaited: HEADER_BYTES,
             bytes: BytesMut::new(),
             spare: BytesMut::new(),
             aligned: None,
-            meta: BytesMut::new(),
-            payload: Bytes::new(),
+            meta: Vec::new(),
+            payload: None,
             singly: 0,
             last_head: HEADER_BYTES,
             largest: 0,
@@ -107,11 +114,12 @@ impl Inbound {
     }
 
     /// Whether a part of a frame has arrived, and not all of it.
+    #[inline]
     pub(crate) fn is_partial(&self) -> bool {
         match self.awaits {
             AwaitedPart::Header => !self.bytes.is_empty(),
-            AwaitedPart::Meta(_) | AwaitedPart::Payload(_) => true,
-            AwaitedPart::Nothing(_) => false,
+            AwaitedPart::Body | AwaitedPart::LargePayload => true,
+            AwaitedPart::Nothing => false,
         }
     }
 
@@ -119,82 +127,117 @@ impl Inbound {
     ///
     /// # Errors
     /// If the bytes are not a valid frame. The connection is then of no more use.
+    #[inline]
     pub fn frame(&mut self) -> Result<Option<FrameHeader>, WireError> {
-        if let AwaitedPart::Header = self.awaits {
-            let Some(header) = FrameHeader::decode(&self.bytes)? else { return Ok(None) };
-            self.bytes.advance(HEADER_BYTES);
-            self.awaits = AwaitedPart::Meta(header);
+        if self.is_partial() {
+            self.parse()?;
+        }
+        Ok((self.awaits == AwaitedPart::Nothing).then_some(self.header))
+    }
+
+    /// Checks the parts of the current frame that have arrived.
+    fn parse(&mut self) -> Result<(), WireError> {
+        if self.awaits == AwaitedPart::Header {
+            let Some(header) = FrameHeader::decode(&self.bytes)? else { return Ok(()) };
+            (self.header, self.awaits) = (header, AwaitedPart::Body);
             if is_large(&header) {
                 self.singly = (self.singly + SINGLY).min(SINGLY_MAX);
                 self.last_head = HEADER_BYTES + header.meta_padded();
+                self.awaited = self.last_head;
             } else {
                 self.singly = self.singly.saturating_sub(1);
+                self.awaited = header.frame_bytes();
             }
         }
-        if let AwaitedPart::Meta(header) = self.awaits {
-            let Some(meta) = self.bytes.get(..header.meta_padded()) else { return Ok(None) };
-            if !meta.is_empty() {
-                header.check_meta(meta)?;
-                self.meta = self.bytes.split_to(header.meta_padded());
-                self.meta.truncate(header.meta_len as usize);
-            }
-            self.awaits = AwaitedPart::Payload(header);
+        if self.awaits == AwaitedPart::LargePayload {
+            return self.cut_large_payload();
         }
-        if let AwaitedPart::Payload(header) = self.awaits {
-            if self.arrived() < self.awaited() {
-                return Ok(None);
-            }
-            if header.payload_len > 0 {
-                self.cut_payload(&header)?;
-            }
-            self.awaits = AwaitedPart::Nothing(header);
+        if self.bytes.len() < self.awaited {
+            return Ok(());
         }
-        Ok(if let AwaitedPart::Nothing(header) = self.awaits { Some(header) } else { None })
+        let head = HEADER_BYTES + self.header.meta_padded();
+        if head > HEADER_BYTES {
+            let meta = &self.bytes[HEADER_BYTES..head];
+            self.header.check_meta(meta)?;
+            if self.header.payload_len > 0 {
+                self.meta.extend_from_slice(&meta[..self.header.meta_len as usize]);
+            }
+        }
+        if self.header.payload_len == 0 {
+            self.awaits = AwaitedPart::Nothing;
+            return Ok(());
+        }
+        if is_large(&self.header) {
+            self.bytes.advance(head);
+            (self.awaits, self.awaited) =
+                (AwaitedPart::LargePayload, padded(self.header.payload_len as usize));
+            return self.cut_large_payload();
+        }
+        let mut payload = self.bytes.split_to(self.awaited).freeze();
+        payload.advance(head);
+        self.keep_payload(payload)
     }
 
-    /// Takes a payload that has arrived out of the buffers.
-    fn cut_payload(&mut self, header: &FrameHeader) -> Result<(), WireError> {
-        let whole = self.awaited();
-        self.payload = if is_large(header) {
-            self.largest = self.largest.max(whole);
-            self.align(whole).0.freeze()
-        } else {
-            self.bytes.split_to(whole).freeze()
-        };
-        let len = header.payload_len as usize;
-        if self.payload.iter().skip(len).any(|byte| *byte != 0) {
-            return Err(WireError::Field("padding of the payload"));
+    /// Takes a large payload out of the buffers if it has arrived.
+    #[inline(never)]
+    fn cut_large_payload(&mut self) -> Result<(), WireError> {
+        if self.arrived() < self.awaited {
+            return Ok(());
         }
-        self.payload.truncate(len);
+        self.largest = self.largest.max(self.awaited);
+        let payload = self.align(self.awaited).0.freeze();
+        self.keep_payload(payload)
+    }
+
+    /// Completes the current frame with its padded payload.
+    #[inline(always)]
+    fn keep_payload(&mut self, mut payload: Bytes) -> Result<(), WireError> {
+        let len = self.header.payload_len as usize;
+        if payload.len() > len {
+            if ![0; HEADER_BYTES].starts_with(&payload[len..]) {
+                return Err(WireError::Field("padding of the payload"));
+            }
+            payload.truncate(len);
+        }
+        (self.payload, self.awaits) = (Some(payload), AwaitedPart::Nothing);
         Ok(())
     }
 
     /// Returns the metadata of the current frame, without padding.
+    #[inline]
     pub fn meta(&self) -> &[u8] {
-        &self.meta
+        if self.header.payload_len > 0 {
+            return &self.meta;
+        }
+        self.bytes.get(HEADER_BYTES..HEADER_BYTES + self.header.meta_len as usize).unwrap_or_default()
     }
 
     /// Takes the payload of the current frame, without padding. A large one begins on a page.
+    #[inline]
     pub fn payload(&mut self) -> Bytes {
-        take(&mut self.payload)
+        self.payload.take().unwrap_or_default()
     }
 
     /// Advances to the next frame, if the current one is complete.
+    #[inline(always)]
     pub fn advance(&mut self) {
-        if let AwaitedPart::Nothing(_) = self.awaits {
-            self.frames += 1;
-            self.forget_frame();
+        if self.awaits != AwaitedPart::Nothing {
+            return;
         }
+        match self.header.payload_len {
+            0 if self.bytes.len() > self.awaited => self.bytes.advance(self.awaited),
+            // The next receive uses the same memory.
+            0 => self.bytes.clear(),
+            _ => {}
+        }
+        self.frames += 1;
+        self.forget_frame();
     }
 
+    #[inline]
     fn forget_frame(&mut self) {
-        self.awaits = AwaitedPart::Header;
-        if !self.meta.is_empty() {
-            self.meta = BytesMut::new();
-        }
-        if !self.payload.is_empty() {
-            self.payload = Bytes::new();
-        }
+        (self.awaits, self.awaited, self.payload) = (AwaitedPart::Header, HEADER_BYTES, None);
+        self.meta.clear();
     }
 
     /// Drops all received bytes.
@@ -206,28 +249,24 @@ impl Inbound {
 
     // --- buffers -----------------------------------------------------------------------------------------
 
-    /// The length of the awaited part, with its padding.
-    fn awaited(&self) -> usize {
-        match &self.awaits {
-            AwaitedPart::Header | AwaitedPart::Nothing(_) => HEADER_BYTES,
-            AwaitedPart::Meta(header) => header.meta_padded(),
-            AwaitedPart::Payload(header) => padded(header.payload_len as usize),
-        }
-    }
-
     /// The bytes that have arrived from the awaited part on.
     fn arrived(&self) -> usize {
         self.aligned.as_ref().map_or(0, |(_, filled)| *filled) + self.bytes.len()
     }
 
     fn awaits_large(&self) -> bool {
-        matches!(&self.awaits, AwaitedPart::Payload(header) if is_large(header))
+        self.awaits == AwaitedPart::LargePayload
     }
 
     /// Size of the largest buffer that the next [`Self::lend`] gives.
+    #[inline]
     pub fn lends(&self) -> usize {
+        if self.is_partial() { self.lends_within_frame() } else { self.size.max(HEADER_BYTES) }
+    }
+
+    fn lends_within_frame(&self) -> usize {
         let arrived = self.arrived();
-        let bounded = |credit: usize| self.awaited().min(GROWTH * credit.max(arrived).max(self.size));
+        let bounded = |credit: usize| self.awaited.min(GROWTH * credit.max(arrived).max(self.size));
         match &self.aligned {
             Some((buffer, _)) if buffer.len() > arrived => buffer.len(),
             _ if self.awaits_large() => bounded(self.largest),
@@ -237,6 +276,7 @@ impl Inbound {
     }
 
     /// Size of the largest buffer that was lent last.
+    #[inline]
     pub fn holds(&self) -> usize {
         self.lent
     }
@@ -244,16 +284,18 @@ impl Inbound {
     /// Whether the awaited part has begun, and can go on in its buffer: it fits, or the buffer has grown for it.
     fn fits_in_buffer(&self) -> bool {
         let (len, capacity) = (self.bytes.len(), self.bytes.capacity());
-        0 < len && len < capacity && (capacity >= self.awaited() || capacity > self.size)
+        0 < len && len < capacity && (capacity >= self.awaited || capacity > self.size)
     }
 
     /// Returns the buffers for the next receive. All complete frames must have been taken.
+    #[inline(always)]
     pub fn lend(&mut self) -> RecvBuffer {
         self.lent = self.lends();
         let room = self.room();
         let aligned = self.awaits_large().then(|| self.align(self.lent));
-        if !self.fits_in_buffer() {
-            self.renew(if aligned.is_some() { self.size } else { self.lent });
+        let len = if aligned.is_some() { self.size } else { self.lent };
+        if !(len..=2 * len).contains(&self.bytes.capacity()) && !self.fits_in_buffer() {
+            self.renew(len);
         }
         RecvBuffer { aligned, bytes: take(&mut self.bytes), room }
     }
@@ -262,11 +304,10 @@ impl Inbound {
     fn room(&self) -> usize {
         let end = match &self.awaits {
             _ if self.singly == 0 => return usize::MAX,
-            AwaitedPart::Payload(header) if is_large(header) => return self.last_head,
-            AwaitedPart::Meta(header) if is_large(header) => header.meta_padded(),
-            AwaitedPart::Meta(header) => header.frame_bytes() - HEADER_BYTES + self.last_head,
-            AwaitedPart::Payload(_) => self.awaited() + self.last_head,
-            AwaitedPart::Header | AwaitedPart::Nothing(_) => self.last_head,
+            AwaitedPart::LargePayload => return self.last_head,
+            AwaitedPart::Body if is_large(&self.header) => self.awaited,
+            AwaitedPart::Body => self.awaited + self.last_head,
+            AwaitedPart::Header | AwaitedPart::Nothing => self.last_head,
         };
         end.saturating_sub(self.bytes.len())
     }
@@ -290,6 +331,7 @@ impl Inbound {
     }
 
     /// Gives `bytes` a capacity of at least `len` and not much more, in memory that no payload uses.
+    #[inline(never)]
     fn renew(&mut self, len: usize) {
         let reclaim =
             |bytes: &mut BytesMut| bytes.try_reclaim(len - bytes.len()) && bytes.capacity() <= 2 * len;
@@ -300,12 +342,15 @@ impl Inbound {
         if !reclaim(&mut next) {
             next = BytesMut::with_capacity(len);
         }
-        next.extend_from_slice(&self.bytes);
+        if !self.bytes.is_empty() {
+            next.extend_from_slice(&self.bytes);
+        }
         self.spare = replace(&mut self.bytes, next);
         self.spare.clear();
     }
 
     /// Takes the lent buffers back, into which `bytes` bytes were received.
+    #[inline(always)]
     pub fn give_back(&mut self, buffer: RecvBuffer, bytes: usize) {
         self.adapt(bytes, buffer.free() == 0 && self.singly == 0);
         (self.aligned, self.bytes) = (buffer.aligned, buffer.bytes);
@@ -352,7 +397,7 @@ impl Inbound {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use tidelog_protocol::frame::{FrameKind, put_frame, put_frame_head};
+    use tidelog_protocol::frame::{put_frame, put_frame_head};
     use tidelog_types::limits::PAGE_BYTES;
 
     type Frame = (Vec<u8>, Vec<u8>);

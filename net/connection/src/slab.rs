@@ -19,7 +19,8 @@ impl SlabKey {
 
 #[derive(Debug)]
 struct SlabSlot<T> {
-    epoch: u64,
+    /// The key of the present entry, or of the next one.
+    key: SlabKey,
     value: Option<T>,
 }
 
@@ -66,43 +67,47 @@ impl<T> Slab<T> {
     ///
     /// # Panics
     /// If there are 2^24 entries. The bounds on connections and requests keep the number far below.
+    #[inline]
     pub fn insert(&mut self, value: T) -> SlabKey {
-        let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(SlabSlot { epoch: 0, value: None });
-            self.slots.len() - 1
-        });
-        assert!(slot as u64 <= SLOT_MASK, "bounds elsewhere keep a slab below 2^{SLOT_BITS} entries");
+        let slot = self.free.pop().unwrap_or_else(|| self.grow());
         let entry = &mut self.slots[slot];
         entry.value = Some(value);
-        SlabKey(slot as u64 | entry.epoch << SLOT_BITS)
+        entry.key
+    }
+
+    #[cold]
+    fn grow(&mut self) -> usize {
+        let slot = self.slots.len();
+        assert!(slot as u64 <= SLOT_MASK, "bounds elsewhere keep a slab below 2^{SLOT_BITS} entries");
+        self.slots.push(SlabSlot { key: SlabKey(slot as u64), value: None });
+        slot
     }
 
     /// Returns the entry with this key, or `None` if it was removed.
     pub fn get(&self, key: SlabKey) -> Option<&T> {
         let entry = self.slots.get(key.slot())?;
-        if key.0 == key.slot() as u64 | entry.epoch << SLOT_BITS { entry.value.as_ref() } else { None }
+        if key == entry.key { entry.value.as_ref() } else { None }
     }
 
     /// Returns the entry with this key mutably, or `None` if it was removed.
     pub fn get_mut(&mut self, key: SlabKey) -> Option<&mut T> {
         let entry = self.slots.get_mut(key.slot())?;
-        if key.0 == key.slot() as u64 | entry.epoch << SLOT_BITS { entry.value.as_mut() } else { None }
+        if key == entry.key { entry.value.as_mut() } else { None }
     }
 
     /// Removes the entry with this key.
+    #[inline]
     pub fn remove(&mut self, key: SlabKey) -> Option<T> {
         self.get(key)?;
         let entry = self.slots.get_mut(key.slot())?;
-        entry.epoch = (entry.epoch + 1) & SLOT_MASK;
+        entry.key = SlabKey((key.0 + (1 << SLOT_BITS)) & ((1 << KEY_BITS) - 1));
         self.free.push(key.slot());
         entry.value.take()
     }
 
     /// All entries in the order of their slots.
     pub fn iter(&self) -> impl Iterator<Item = (SlabKey, &T)> {
-        self.slots.iter().enumerate().filter_map(|(slot, entry)| {
-            entry.value.as_ref().map(|value| (SlabKey(slot as u64 | entry.epoch << SLOT_BITS), value))
-        })
+        self.slots.iter().filter_map(|entry| entry.value.as_ref().map(|value| (entry.key, value)))
     }
 
     /// Returns the keys of all entries in the order of their slots.
@@ -140,6 +145,7 @@ impl<T> KeyMap<T> {
     ///
     /// # Panics
     /// If the key's slot has a value.
+    #[inline]
     pub fn insert(&mut self, key: SlabKey, value: T) {
         if self.slots.len() <= key.slot() {
             self.slots.resize_with(key.slot() + 1, || None);
@@ -162,6 +168,7 @@ impl<T> KeyMap<T> {
     }
 
     /// Removes the value of a key.
+    #[inline]
     pub fn remove(&mut self, key: SlabKey) -> Option<T> {
         let (_, value) = self.slots.get_mut(key.slot())?.take_if(|(own, _)| *own == key)?;
         self.len -= 1;

@@ -125,8 +125,18 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
     out.resize(out.len() + extra.len().next_multiple_of(8) - extra.len(), 0);
 }
 
-/// The answer to an append has the count of its records in the three bytes behind its code.
-fn encode_appended(out: &mut Vec<u8>, number: u64, offsets: Offsets, entry: Position, result: Option<&[u8]>) {
+/// [`encode_answer`] for an append. The count of its records is in the three bytes behind its code.
+///
+/// # Panics
+/// If the result is over [`RESULT_BYTES_MAX`].
+#[inline]
+pub fn encode_appended(
+    out: &mut Vec<u8>,
+    number: u64,
+    offsets: Offsets,
+    entry: Position,
+    result: Option<&[u8]>,
+) {
     let len = result.map_or(0, <[u8]>::len);
     assert!(len <= RESULT_BYTES_MAX, "a result of {len} bytes is over the limit");
     let code = if result.is_some() { 4 } else { 1 };

@@ -83,6 +83,7 @@ pub enum FrameKind {
 
 impl FrameKind {
     /// The kind of a code; none if this version does not know it.
+    #[inline]
     pub const fn from_code(code: u8) -> Option<FrameKind> {
         use FrameKind as K;
         Some(match code {
@@ -116,6 +117,7 @@ impl FrameKind {
     }
 
     /// Most bytes of metadata and of payload.
+    #[inline]
     pub const fn limits(self) -> (u32, u32) {
         use FrameKind as K;
         match self {
@@ -152,8 +154,9 @@ pub struct FrameHeader {
 }
 
 /// `bytes` rounded up to the next multiple of 64.
+#[inline]
 pub const fn padded(bytes: usize) -> usize {
-    bytes.next_multiple_of(HEADER_BYTES)
+    (bytes + (HEADER_BYTES - 1)) & !(HEADER_BYTES - 1)
 }
 
 impl FrameHeader {
@@ -163,11 +166,13 @@ impl FrameHeader {
     }
 
     /// Bytes of metadata and its padding.
+    #[inline]
     pub const fn meta_padded(&self) -> usize {
         padded(self.meta_len as usize)
     }
 
     /// Bytes of the whole frame.
+    #[inline]
     pub const fn frame_bytes(&self) -> usize {
         HEADER_BYTES + self.meta_padded() + padded(self.payload_len as usize)
     }
@@ -177,27 +182,37 @@ impl FrameHeader {
     /// # Panics
     /// If a length is over the kind's limit. Senders check requests and replies before they frame them.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
-        let (meta_max, payload_max) = self.kind.limits();
-        assert!(self.meta_len <= meta_max, "{:?} frame with {} bytes of metadata", self.kind, self.meta_len);
-        assert!(
-            self.payload_len <= payload_max,
-            "{:?} frame with {} bytes of payload",
-            self.kind,
-            self.payload_len
-        );
-        let mut out = [0u8; HEADER_BYTES];
+        let mut out = [0; HEADER_BYTES];
+        self.encode_into(&mut out);
+        out
+    }
+
+    #[inline(always)]
+    fn encode_into(&self, out: &mut [u8; HEADER_BYTES]) {
+        if let Err(error) = self.check_lengths() {
+            panic!("{error}");
+        }
         let mut put = |at: usize, bytes: &[u8]| out[at..at + bytes.len()].copy_from_slice(bytes);
         put(4, &MAGIC);
-        put(8, &[VERSION, self.kind as u8]);
+        put(8, &[VERSION, self.kind as u8, 0, 0]);
         put(12, &self.meta_len.to_le_bytes());
         put(16, &self.meta_crc.to_le_bytes());
         put(20, &self.payload_len.to_le_bytes());
         for (i, field) in self.fields.iter().enumerate() {
             put(FIELDS_AT + 8 * i, &field.to_le_bytes());
         }
-        let crc = checksum(&out[4..]);
+        let crc = header_checksum(out);
         out[..4].copy_from_slice(&crc.to_le_bytes());
-        out
+    }
+
+    #[inline(always)]
+    fn check_lengths(&self) -> Result<(), WireError> {
+        let (kind, (meta_max, payload_max)) = (self.kind, self.kind.limits());
+        let check = |what, len, max| {
+            if len > max { Err(WireError::TooLong { kind, what, len, max }) } else { Ok(()) }
+        };
+        check("metadata", self.meta_len, meta_max)?;
+        check("payload", self.payload_len, payload_max)
     }
 
     /// Decodes the header at the start of `bytes`. Returns `None` if there are fewer than 64 bytes, and they may still
@@ -205,6 +220,7 @@ impl FrameHeader {
     ///
     /// # Errors
     /// If the bytes are not a header, with the reason.
+    #[inline(always)]
     pub fn decode(bytes: &[u8]) -> Result<Option<FrameHeader>, WireError> {
         if bytes.get(4..8).is_some_and(|magic| magic != MAGIC) {
             return Err(WireError::Magic);
@@ -214,11 +230,11 @@ impl FrameHeader {
         if *version != VERSION {
             return Err(WireError::Version(*version));
         }
-        let (found, computed) = (u32_at(h, 0), checksum(h.get(4..).unwrap_or_default()));
+        let (found, computed) = (u32_at(h, 0), header_checksum(h));
         if found != computed {
             return Err(WireError::Checksum { what: "header", found, computed });
         }
-        let kind = FrameKind::from_code(*code).ok_or(WireError::Kind(*code))?;
+        let Some(kind) = FrameKind::from_code(*code) else { return Err(WireError::Kind(*code)) };
         if !flags.starts_with(&[0, 0]) {
             return Err(WireError::Field("flags"));
         }
@@ -228,14 +244,7 @@ impl FrameHeader {
         }
         let (meta_len, meta_crc, payload_len) = (u32_at(h, 12), u32_at(h, 16), u32_at(h, 20));
         let header = FrameHeader { kind, meta_len, meta_crc, payload_len, fields };
-        let (meta_max, payload_max) = kind.limits();
-        for (what, len, max) in
-            [("metadata", header.meta_len, meta_max), ("payload", header.payload_len, payload_max)]
-        {
-            if len > max {
-                return Err(WireError::TooLong { kind, what, len, max });
-            }
-        }
+        header.check_lengths()?;
         if header.meta_len == 0 && header.meta_crc != 0 {
             return Err(WireError::Field("checksum of no metadata"));
         }
@@ -246,6 +255,7 @@ impl FrameHeader {
     ///
     /// # Errors
     /// If its checksum does not match.
+    #[inline]
     pub fn check_meta(&self, meta_padded: &[u8]) -> Result<(), WireError> {
         let computed = if self.meta_len == 0 { 0 } else { checksum(meta_padded) };
         if computed != self.meta_crc {
@@ -255,11 +265,24 @@ impl FrameHeader {
     }
 }
 
+/// The checksum of a header's bytes behind its checksum field. Whole, aligned words are summed fastest.
+#[inline(always)]
+fn header_checksum(header: &[u8; HEADER_BYTES]) -> u32 {
+    /// These bytes leave the checksum in its initial state.
+    const NEUTRAL: [u8; 4] = [0xab, 0x9b, 0xe0, 0x9b];
+    #[repr(align(8))]
+    struct Words([u8; HEADER_BYTES]);
+    let mut words = Words(*header);
+    words.0[..4].copy_from_slice(&NEUTRAL);
+    checksum(&words.0)
+}
+
 /// Appends a frame without payload to `out`.
 ///
 /// # Panics
 /// If the metadata is over the kind's limit.
-pub fn put_frame(out: &mut impl BufMut, kind: FrameKind, fields: [u64; 5], meta: &[u8]) {
+#[inline]
+pub fn put_frame(out: &mut (impl BufMut + AsMut<[u8]>), kind: FrameKind, fields: [u64; 5], meta: &[u8]) {
     put_frame_head(out, kind, fields, meta, 0);
 }
 
@@ -267,26 +290,32 @@ pub fn put_frame(out: &mut impl BufMut, kind: FrameKind, fields: [u64; 5], meta:
 ///
 /// # Panics
 /// If a length is over the kind's limit.
+#[inline]
 pub fn put_frame_head(
-    out: &mut impl BufMut,
+    out: &mut (impl BufMut + AsMut<[u8]>),
     kind: FrameKind,
     fields: [u64; 5],
     meta: &[u8],
     payload_len: usize,
 ) {
-    let zeros = &[0; HEADER_BYTES][..padded(meta.len()) - meta.len()];
+    let start = out.as_mut().len();
+    out.put_slice(&[0; HEADER_BYTES]);
+    if !meta.is_empty() {
+        out.put_slice(meta);
+    }
+    if !meta.len().is_multiple_of(HEADER_BYTES) {
+        out.put_bytes(0, padded(meta.len()) - meta.len());
+    }
+    let (place, meta_padded) =
+        out.as_mut()[start..].split_first_chunk_mut().expect("the header has its place");
     let header = FrameHeader {
         kind,
         meta_len: u32::try_from(meta.len()).unwrap_or(u32::MAX),
-        meta_crc: if meta.is_empty() { 0 } else { crc32c::crc32c_append(checksum(meta), zeros) },
+        meta_crc: if meta.is_empty() { 0 } else { checksum(meta_padded) },
         payload_len: u32::try_from(payload_len).unwrap_or(u32::MAX),
         fields,
     };
-    out.put_slice(&header.encode());
-    if !meta.is_empty() {
-        out.put_slice(meta);
-        out.put_slice(zeros);
-    }
+    header.encode_into(place);
 }
 
 /// Length of the frame at the start of `bytes`; none if its header is incomplete or invalid.

@@ -27,8 +27,8 @@ mod request;
 mod routes;
 
 pub use answer::{
-    ANSWER_BYTES_MAX, Answer, answers, decode_records, decode_status, encode_answer, encode_status,
-    records_head,
+    ANSWER_BYTES_MAX, Answer, answers, decode_records, decode_status, encode_answer, encode_appended,
+    encode_status, records_head,
 };
 pub use header::{
     FrameHeader, FrameKind, HEADER_BYTES, META_BYTES_MAX, STATUS_PARTITIONS_MAX, VERSION, frame_length,

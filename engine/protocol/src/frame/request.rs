@@ -276,30 +276,38 @@ fn decode_wait_policy(codes: u64, payload: &[u8]) -> Result<(Level, WaitPolicy, 
 ///
 /// # Errors
 /// If the frame is not a valid request.
+#[inline(always)] // an append is built where it is queued
 pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Result<ClientCall, WireError> {
+    if !matches!(header.kind, FrameKind::AppendRequest | FrameKind::AppendIf) {
+        return decode_other(header, payload);
+    }
+    let [number, partition, a, b, c] = header.fields;
+    let partition = PartitionId(partition);
+    let session = match (a, b) {
+        (0, 0) => None,
+        (1.., 1..) => Some(SessionRef { session: SessionId(a), sequence: Sequence(b) }),
+        _ => return Err(WireError::Field("session or sequence")),
+    };
+    let conditions = (header.kind == FrameKind::AppendIf).then(|| decode_conditions(meta)).transpose()?;
+    // The truncations are intended: the field has three parts.
+    let head = BatchHead { format: (c >> 56) as u8, count: (c >> 32) as u32 & COUNT_MAX };
+    let batch = Batch::from_parts(head, payload);
+    let request = Request::Write(Write::Append {
+        partition,
+        session,
+        conditions,
+        batch,
+        payload_crc: c as u32,
+        by: PrincipalId::NONE,
+    });
+    Ok(ClientCall { number, request })
+}
+
+/// Reads a request that is no append.
+fn decode_other(header: &FrameHeader, payload: Bytes) -> Result<ClientCall, WireError> {
     let [number, partition, a, b, c] = header.fields;
     let partition = PartitionId(partition);
     let request = match header.kind {
-        FrameKind::AppendRequest | FrameKind::AppendIf => {
-            let session = match (a, b) {
-                (0, 0) => None,
-                (1.., 1..) => Some(SessionRef { session: SessionId(a), sequence: Sequence(b) }),
-                _ => return Err(WireError::Field("session or sequence")),
-            };
-            let conditions =
-                (header.kind == FrameKind::AppendIf).then(|| decode_conditions(meta)).transpose()?;
-            // The truncations are intended: the field has three parts.
-            let head = BatchHead { format: (c >> 56) as u8, count: (c >> 32) as u32 & COUNT_MAX };
-            let batch = Batch::from_parts(head, payload);
-            Request::Write(Write::Append {
-                partition,
-                session,
-                conditions,
-                batch,
-                payload_crc: c as u32,
-                by: PrincipalId::NONE,
-            })
-        }
         FrameKind::OpenSession => {
             let terms = SessionTerms::from_number(c).ok_or(WireError::Field("terms of a session"))?;
             Request::Write(Write::OpenSession {
