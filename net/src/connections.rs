@@ -49,6 +49,14 @@ pub(crate) enum ConnectionRole {
     Closed,
 }
 
+/// The frames of a connection's next send.
+#[derive(Default)]
+pub(crate) struct Outgoing {
+    pub(crate) frames: Pieces,
+    /// Whether nothing waits for the end of the send, so that its success need not start a turn.
+    pub(crate) is_quiet: bool,
+}
+
 /// A connection of any role.
 #[derive(Debug)]
 pub(crate) struct Connection {
@@ -60,6 +68,8 @@ pub(crate) struct Connection {
     since: Monotonic,
     /// Whether the connection is in the list for the next flush.
     dirty: bool,
+    /// Whether the last flush began a quiet send, and nothing was queued behind it.
+    is_quiet: bool,
     /// The last frames of a lingering connection, while they wait for an earlier send.
     farewell: Option<Vec<u8>>,
 }
@@ -122,6 +132,8 @@ pub(crate) struct Connections {
     pub(crate) audit: Audit,
     /// Connections that have something to send, in the order in which they got it.
     dirty: Vec<SlabKey>,
+    /// Whether frames were queued behind a quiet send. Its success ends a wait only after a further poll.
+    pub(crate) needs_poll: bool,
     /// Lingering connections, oldest first. Those that are closed already are skipped.
     lingering: VecDeque<SlabKey>,
     /// The number of this shard, which every refusal names.
@@ -140,6 +152,7 @@ impl Connections {
             tls,
             audit: Audit::default(),
             dirty: Vec::new(),
+            needs_poll: false,
             lingering: VecDeque::new(),
             shard: 0,
             keepalive: Bytes::from(keepalive),
@@ -190,6 +203,7 @@ impl Connections {
             role,
             since: now,
             dirty: false,
+            is_quiet: false,
             farewell: None,
         });
         if let Some(connection) = self.table.get_mut(key) {
@@ -203,6 +217,7 @@ impl Connections {
     }
 
     /// Notes that the owner of a connection has something to send at the next flush.
+    #[inline]
     pub(crate) fn mark(&mut self, key: SlabKey) {
         if let Some(connection) = self.table.get_mut(key)
             && !std::mem::replace(&mut connection.dirty, true)
@@ -215,16 +230,26 @@ impl Connections {
     pub(crate) fn flush(
         &mut self,
         io: &mut dyn Io,
-        mut outgoing: impl FnMut(SlabKey, ConnectionRole) -> Pieces,
+        mut outgoing: impl FnMut(SlabKey, ConnectionRole) -> Outgoing,
     ) {
-        for key in self.dirty.drain(..) {
+        for &key in &self.dirty {
             let Some(connection) = self.table.get_mut(key) else { continue };
             connection.dirty = false;
             // The completion of a send in flight marks the connection again.
-            if !connection.pipe.is_sending() && !connection.pipe.is_closing() {
-                connection.pipe.send(io, outgoing(key, connection.role));
+            if connection.pipe.is_sending() {
+                self.needs_poll |= std::mem::take(&mut connection.is_quiet);
+            } else if !connection.pipe.is_closing() {
+                let Outgoing { frames, is_quiet } = outgoing(key, connection.role);
+                connection.is_quiet = is_quiet;
+                connection.pipe.send_as(io, frames, is_quiet);
             }
         }
+        self.dirty.clear();
+    }
+
+    /// Whether a connection is marked.
+    pub(crate) fn has_marked(&self) -> bool {
+        !self.dirty.is_empty()
     }
 
     /// Sends a keepalive on a connection that has no send in flight.
@@ -250,6 +275,7 @@ impl Connections {
             let jitter = io.random();
             connection.role = ConnectionRole::Lingering { until: io.clock().now.after(LINGER) };
             connection.farewell = Some(farewell);
+            self.needs_poll |= connection.is_quiet && connection.pipe.is_sending();
             connection.send_last_frames(io);
             connection.discard_input(io);
             jitter
@@ -317,10 +343,17 @@ impl Connections {
     }
 
     /// Removes a connection if it is closed and none of its operations is in flight.
+    #[inline]
     pub(crate) fn remove_if_gone(&mut self, key: SlabKey) {
         if self.table.get(key).is_some_and(|connection| connection.pipe.is_gone()) {
-            self.table.remove(key);
+            self.remove(key);
         }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn remove(&mut self, key: SlabKey) {
+        self.table.remove(key);
     }
 
     /// Drops the closed connections from the front of the list of lingering ones.
@@ -365,5 +398,26 @@ mod tests {
         pipe.send(&mut rig.io, [frame.clone()].into());
         let Some(Op::Send { data, .. }) = rig.take(NetOp::Send, key) else { panic!("no send") };
         assert_eq!(data[0].as_ptr(), frame.as_ptr());
+    }
+
+    #[test]
+    fn frames_and_refusals_behind_a_quiet_send_ask_for_a_poll() {
+        for (is_quiet, refuses) in [(false, false), (false, true), (true, false), (true, true)] {
+            let mut rig = Rig::new();
+            let key = rig.open();
+            let flush = |rig: &mut Rig| {
+                rig.connections.mark(key);
+                rig.connections
+                    .flush(&mut rig.io, |_, _| Outgoing { frames: [Bytes::from("x")].into(), is_quiet });
+            };
+            flush(&mut rig);
+            assert!(!rig.connections.needs_poll);
+            if refuses {
+                rig.connections.refuse(&mut rig.io, key, RefusalCode::TooMany, "");
+            } else {
+                flush(&mut rig);
+            }
+            assert_eq!(rig.connections.needs_poll, is_quiet);
+        }
     }
 }

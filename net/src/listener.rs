@@ -75,6 +75,8 @@ impl Listener {
     }
 
     /// Handles a completed accept.
+    #[cold]
+    #[inline(never)]
     pub(crate) fn accepted(&mut self, cx: &mut NetContext<'_>, result: Result<Output, IoError>) {
         self.accepting = false;
         match result {
@@ -117,6 +119,8 @@ impl Listener {
 
     /// Takes the first frame of a connection if it is complete, and otherwise receives more. With the frame, the caller
     /// takes over the connection, and must pass it to an owner.
+    #[cold]
+    #[inline(never)]
     pub(crate) fn identify(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Option<FirstFrame> {
         let requires_tls = cx.connections.tls.as_ref().map(|tls| tls.is_required);
         let connection = cx.connections.get_mut(key)?;

@@ -82,7 +82,9 @@ impl Rig {
 
     /// Completes the send of a connection, and returns the kind of its first frame.
     pub(crate) fn complete_send(&mut self, key: SlabKey) -> FrameKind {
-        let Some(Op::Send { data, .. }) = self.take(NetOp::Send, key) else { panic!("no send") };
+        let Some(Op::Send { data, .. } | Op::SendQuietly { data, .. }) = self.take(NetOp::Send, key) else {
+            panic!("no send")
+        };
         let completion = Completion { tag: io_tag(NetOp::Send, key), result: Ok(Output::Done) };
         self.connections.get_mut(key).unwrap().pipe.sent(&mut self.io, completion).unwrap();
         FrameHeader::decode(&data.concat()).unwrap().unwrap().kind

@@ -5,7 +5,7 @@
 
 use crate::access::AccessGate;
 use crate::clients::ClientServer;
-use crate::connections::{ConnectionRole, Connections, NetContext};
+use crate::connections::{ConnectionRole, Connections, NetContext, Outgoing};
 use crate::handshakes::HandshakeStep;
 use crate::listener::{FirstFrame, Listener, listen};
 use crate::options::NetOptions;
@@ -21,7 +21,7 @@ use tidelog::internal::transport::{
     ClientRef, PeerMessage, PeerShard, QueueLevel, ShardHeartbeat, Transport, TransportEvent,
 };
 use tidelog_connection::{NetOp, SlabKey, of_tag};
-use tidelog_io::{Completion, Foreground, Io, IoError, Op, Pieces};
+use tidelog_io::{Completion, Foreground, Io, IoError, Op};
 use tidelog_metadata::PartitionMap;
 use tidelog_protocol::{Response, Traffic};
 use tidelog_types::{Address, DirectoryKey, Monotonic, NodeId, PartitionId, filled};
@@ -72,6 +72,77 @@ impl NetTransport {
         self.clients.bytes()
     }
 
+    /// Whether work may be due before the next tick.
+    #[inline]
+    fn has_irregular_work(&self) -> bool {
+        self.peers.has_deferred()
+            || self.connections.needs_poll
+            || self.clients.has_deadline()
+            || self.listener.handshakes.deadline().is_some()
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn irregular_deadline(&self) -> Option<Monotonic> {
+        let at_once = (self.peers.has_deferred() || self.connections.needs_poll).then(|| self.ticker.last());
+        Monotonic::earliest([
+            Some(self.ticker.deadline()?),
+            at_once,
+            self.listener.handshakes.deadline(),
+            self.clients.deadline(),
+        ])
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn run_timers(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
+        self.connections.needs_poll = false;
+        self.peers.take_deferred(events);
+        let now = io.clock().now;
+        if self.connections.tls.is_some() {
+            self.clients.enforce(&mut NetContext { io, connections: &mut self.connections, events });
+            if self.listener.handshakes.deadline().is_some() {
+                self.run_handshakes(io, events);
+            }
+        }
+        if !self.ticker.is_due(now) {
+            return;
+        }
+        let paused = self.ticker.tick(now);
+        self.check_timeouts(io, paused, events);
+        let cx = &mut NetContext { io, connections: &mut self.connections, events };
+        self.clients.resume_waiting(cx);
+        cx.connections.tick();
+        cx.connections.audit.tick(now);
+        self.clients.gate.tick(now);
+        self.listener.tick(cx);
+        self.peers.tick(cx);
+        self.ticker.set_relaxed(self.peers.is_fully_connected());
+    }
+
+    #[inline(never)]
+    fn start_sends(&mut self, io: &mut dyn Io) {
+        self.clients.tally.end_turn(io);
+        // The end of any send resumes the clients that wait for memory.
+        let may_be_quiet = !self.clients.has_waiting();
+        self.connections.flush(io, |key, role| {
+            let mut outgoing = match role {
+                ConnectionRole::Peer => {
+                    let outgoing = self.peers.take_outgoing(key);
+                    self.peer_sent_bytes +=
+                        outgoing.frames.iter().map(|piece| piece.len() as u64).sum::<u64>();
+                    outgoing
+                }
+                ConnectionRole::Client => self.clients.take_outgoing(key),
+                ConnectionRole::Unidentified | ConnectionRole::Lingering { .. } | ConnectionRole::Closed => {
+                    Outgoing::default()
+                }
+            };
+            outgoing.is_quiet &= may_be_quiet;
+            outgoing
+        });
+    }
+
     /// Runs the handshakes' share of a turn.
     #[cold]
     fn run_handshakes(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
@@ -93,7 +164,7 @@ impl NetTransport {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn received(
         &mut self,
         io: &mut dyn Io,
@@ -153,10 +224,13 @@ impl NetTransport {
             ConnectionRole::Client => self.clients.sent(cx, key),
             ConnectionRole::Unidentified | ConnectionRole::Lingering { .. } | ConnectionRole::Closed => {}
         }
-        self.clients.resume_waiting(cx);
+        if self.clients.has_waiting() {
+            self.clients.resume_waiting(cx);
+        }
     }
 
     /// Handles a connection that the other end closed, or that broke.
+    #[cold]
     fn lost(
         &mut self,
         io: &mut dyn Io,
@@ -330,40 +404,13 @@ impl Transport for NetTransport {
     }
 
     fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
-        self.peers.take_deferred(events);
-        let now = io.clock().now;
-        if self.connections.tls.is_some() {
-            self.clients.enforce(&mut NetContext { io, connections: &mut self.connections, events });
-            if self.listener.handshakes.deadline().is_some() {
-                self.run_handshakes(io, events);
-            }
+        if self.ticker.is_due(io.clock().now) || self.has_irregular_work() {
+            self.run_timers(io, events);
         }
-        if !self.ticker.is_due(now) {
-            return;
-        }
-        let paused = self.ticker.tick(now);
-        self.check_timeouts(io, paused, events);
-        let cx = &mut NetContext { io, connections: &mut self.connections, events };
-        self.clients.resume_waiting(cx);
-        cx.connections.tick();
-        cx.connections.audit.tick(now);
-        self.clients.gate.tick(now);
-        self.listener.tick(cx);
-        self.peers.tick(cx);
-        self.ticker.set_relaxed(self.peers.is_fully_connected());
     }
 
     fn deadline(&self) -> Option<Monotonic> {
-        self.peers.hello()?;
-        let mut own = if self.peers.has_deferred() { self.ticker.last() } else { self.ticker.deadline() };
-        if self.connections.tls.is_some() {
-            own = Monotonic::earliest([
-                Some(own),
-                self.listener.handshakes.deadline(),
-                self.clients.deadline(),
-            ])?;
-        }
-        Some(own)
+        if self.has_irregular_work() { self.irregular_deadline() } else { self.ticker.deadline() }
     }
 
     fn send(&mut self, to: NodeId, message: PeerMessage) -> bool {
@@ -383,18 +430,9 @@ impl Transport for NetTransport {
     }
 
     fn flush(&mut self, io: &mut dyn Io) {
-        self.clients.tally.end_turn(io);
-        self.connections.flush(io, |key, role| match role {
-            ConnectionRole::Peer => {
-                let pieces = self.peers.take_outgoing(key);
-                self.peer_sent_bytes += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
-                pieces
-            }
-            ConnectionRole::Client => self.clients.take_outgoing(key),
-            ConnectionRole::Unidentified | ConnectionRole::Lingering { .. } | ConnectionRole::Closed => {
-                Pieces::new()
-            }
-        });
+        if self.connections.has_marked() {
+            self.start_sends(io);
+        }
     }
 }
 
@@ -403,8 +441,9 @@ impl Transport for NetTransport {
 struct Ticker {
     /// The time after which any turn of the shard runs the next tick.
     interval: Duration,
-    /// The time after which the shard is woken for the next tick.
-    wakes_after: Duration,
+    due_at: Monotonic,
+    /// The time at which the shard is woken for the next tick, from the start on.
+    wakes_at: Option<Monotonic>,
     last: Monotonic,
     /// The time of the last pause that was reported, and the least time between two of them.
     last_pause: Monotonic,
@@ -414,15 +453,23 @@ struct Ticker {
 impl Ticker {
     fn new(heartbeat: Duration, pauses_apart: Duration) -> Ticker {
         let interval = (heartbeat / 2).clamp(TICK.0, TICK.1);
-        Ticker { interval, wakes_after: interval, last: Monotonic(0), last_pause: Monotonic(0), pauses_apart }
+        Ticker {
+            interval,
+            due_at: Monotonic(0).after(interval),
+            wakes_at: None,
+            last: Monotonic(0),
+            last_pause: Monotonic(0),
+            pauses_apart,
+        }
     }
 
     fn start(&mut self, now: Monotonic) {
-        self.last = now;
+        (self.last, self.due_at) = (now, now.after(self.interval));
+        self.wakes_at = Some(self.due_at);
     }
 
     fn is_due(&self, now: Monotonic) -> bool {
-        now >= self.last.after(self.interval)
+        now >= self.due_at
     }
 
     /// Records a tick, and returns whether the process was suspended since the last one. The node then skips one round
@@ -430,7 +477,7 @@ impl Ticker {
     fn tick(&mut self, now: Monotonic) -> bool {
         let paused = now.since(self.last) > self.interval * PAUSE_TICKS
             && now.since(self.last_pause) >= self.pauses_apart;
-        self.last = now;
+        (self.last, self.due_at) = (now, now.after(self.interval));
         if paused {
             self.last_pause = now;
         }
@@ -440,15 +487,16 @@ impl Ticker {
     /// With all peers connected, the next tick can wait for the turn of the next shard heartbeat, two intervals from
     /// now.
     fn set_relaxed(&mut self, relaxed: bool) {
-        self.wakes_after = if relaxed { (self.interval * 5 / 2).min(TICK.1) } else { self.interval };
+        let after = if relaxed { (self.interval * 5 / 2).min(TICK.1) } else { self.interval };
+        self.wakes_at = self.wakes_at.and(Some(self.last.after(after)));
     }
 
     fn last(&self) -> Monotonic {
         self.last
     }
 
-    fn deadline(&self) -> Monotonic {
-        self.last.after(self.wakes_after)
+    fn deadline(&self) -> Option<Monotonic> {
+        self.wakes_at
     }
 }
 

@@ -34,11 +34,13 @@ pub enum NetOp {
 }
 
 /// Returns the I/O token for operation `op` on the slab entry `key`.
+#[inline]
 pub fn io_tag(op: NetOp, key: SlabKey) -> IoTag {
     IoTag::net((op as u64) << KEY_BITS | key.0)
 }
 
 /// Splits a token into its operation and key. Returns `None` if it is not a network operation.
+#[inline]
 pub fn of_tag(tag: IoTag) -> Option<(NetOp, SlabKey)> {
     let op = match tag.value >> KEY_BITS {
         1 => NetOp::Recv,
@@ -120,7 +122,7 @@ impl Pipe {
     pub fn set_layer(&mut self, io: &mut dyn Io, layer: Box<dyn ByteLayer>) {
         let (waiting, spare) = Default::default();
         self.layered = Some(Box::new(LayerState { layer, waiting, writing: false, spare, failed: false }));
-        self.send_layered(io);
+        self.send_layered(io, false);
     }
 
     /// Passes all bytes of an accepted connection through `layer`, beginning with [`Inbound::first_bytes`]. No receive
@@ -194,6 +196,15 @@ impl Pipe {
     /// # Panics
     /// If a send is in flight.
     pub fn send(&mut self, io: &mut dyn Io, data: Pieces) {
+        self.send_as(io, data, false);
+    }
+
+    /// Like [`Self::send`]. With `is_quiet`, it uses [`Op::SendQuietly`].
+    ///
+    /// # Panics
+    /// If a send is in flight.
+    #[inline]
+    pub fn send_as(&mut self, io: &mut dyn Io, data: Pieces, is_quiet: bool) {
         assert!(!self.sending, "one send in flight on a connection");
         if self.closing || data.is_empty() {
             return;
@@ -201,16 +212,16 @@ impl Pipe {
         self.sending = true;
         self.last_sent = io.clock().now;
         match &mut self.layered {
-            None => io.submit(io_tag(NetOp::Send, self.key), Op::Send { conn: self.conn, data }),
+            None => self.submit_send(io, data, is_quiet),
             Some(layered) => {
                 layered.waiting = data;
-                self.send_layered(io);
+                self.send_layered(io, is_quiet);
             }
         }
     }
 
     /// Sends the layer's own bytes, and the waiting frames if the other end is proven, unless the socket is busy.
-    fn send_layered(&mut self, io: &mut dyn Io) {
+    fn send_layered(&mut self, io: &mut dyn Io, is_quiet: bool) {
         let Some(layered) = self.layered.as_mut().filter(|layered| !layered.writing && !self.closing) else {
             return;
         };
@@ -219,11 +230,17 @@ impl Pipe {
         let data = layered.layer.encode(&frames);
         if !data.is_empty() {
             layered.writing = true;
-            io.submit(
-                io_tag(NetOp::Send, self.key),
-                Op::Send { conn: self.conn, data: [Bytes::from(data)].into() },
-            );
+            self.submit_send(io, [Bytes::from(data)].into(), is_quiet && takes_frames);
         }
+    }
+
+    #[inline]
+    fn submit_send(&self, io: &mut dyn Io, data: Pieces, is_quiet: bool) {
+        let conn = self.conn;
+        io.submit(
+            io_tag(NetOp::Send, self.key),
+            if is_quiet { Op::SendQuietly { conn, data } } else { Op::Send { conn, data } },
+        );
     }
 
     /// Closes the connection. Operations in flight complete with an error.
@@ -239,6 +256,7 @@ impl Pipe {
     ///
     /// # Errors
     /// If the connection is broken, or its layer has failed.
+    #[inline(always)]
     pub fn received(&mut self, io: &mut dyn Io, completion: Completion) -> Result<usize, IoError> {
         self.receiving = false;
         match completion.result? {
@@ -273,7 +291,7 @@ impl Pipe {
         let decoded = layered.layer.decode(&bytes, &mut |frames| self.inbound.push(frames));
         bytes.clear();
         (layered.spare, layered.failed) = (bytes, decoded.is_err());
-        self.send_layered(io);
+        self.send_layered(io, false);
         decoded.map_err(|message| IoError {
             kind: IoErrorKind::Other,
             operation: "decode",
@@ -283,6 +301,7 @@ impl Pipe {
     }
 
     /// Notes since when a frame has been incomplete. Call it after the complete frames were taken.
+    #[inline]
     pub fn note_partial(&mut self, now: Monotonic) {
         let frame = self.inbound.frames();
         self.partial = match self.partial {
@@ -310,6 +329,7 @@ impl Pipe {
     ///
     /// # Errors
     /// If the connection is broken.
+    #[inline(always)]
     pub fn sent(&mut self, io: &mut dyn Io, completion: Completion) -> Result<bool, IoError> {
         let Some(layered) = &mut self.layered else {
             self.sending = false;
@@ -319,7 +339,7 @@ impl Pipe {
         let have_left = self.sending && layered.waiting.is_empty();
         self.sending &= !have_left;
         completion.result?;
-        self.send_layered(io);
+        self.send_layered(io, false);
         Ok(have_left)
     }
 
@@ -329,6 +349,7 @@ impl Pipe {
     }
 
     /// Whether it is closed and none of its operations is in flight.
+    #[inline]
     pub fn is_gone(&self) -> bool {
         self.closed
             && !self.receiving

@@ -38,6 +38,13 @@ pub(crate) struct Caller {
     logged: BTreeSet<String>,
 }
 
+impl Caller {
+    /// Whether its bytes count against a rate.
+    pub(crate) fn has_rate(&self) -> bool {
+        matches!(self.standing, CallerRights::Client { bytes_per_second: Some(_), .. })
+    }
+}
+
 /// The permissions of a caller, as of the gate's last review.
 #[derive(Debug)]
 enum CallerRights {

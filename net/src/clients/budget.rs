@@ -80,6 +80,7 @@ impl Budget {
     }
 
     /// Records that a connection holds `now` instead of `before`.
+    #[inline]
     pub(crate) fn change(&mut self, before: ClientMemory, now: ClientMemory) {
         let ClientMemory { upload, reads, others } = &mut self.held;
         *upload = *upload - before.upload + now.upload;

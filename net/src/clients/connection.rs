@@ -6,8 +6,8 @@
 
 use super::budget::{ANSWER_BYTES, ClientMemory};
 use crate::wire::{
-    ANSWER_BYTES_MAX, ClientCall, FrameKind, HEADER_BYTES, META_BYTES_MAX, encode_answer, encode_status,
-    records_head,
+    ANSWER_BYTES_MAX, ClientCall, FrameKind, HEADER_BYTES, META_BYTES_MAX, encode_answer, encode_appended,
+    encode_status, records_head,
 };
 use bytes::Bytes;
 use core::time::Duration;
@@ -31,6 +31,13 @@ struct PendingRequest {
     may_wait: bool,
     is_command: bool,
     arrived: Monotonic,
+}
+
+/// The size of a queued frame of small answers.
+#[derive(Debug, Default)]
+struct AnswersFrame {
+    answers: usize,
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -57,9 +64,11 @@ pub(crate) struct ClientConnection {
     aside: VecDeque<(SlabKey, Request)>,
     /// The reads and queries that may wait, and so can be cancelled, by the client's numbers.
     waiting: BTreeMap<u64, SlabKey>,
-    /// Small answers, encoded back to back, and the end of each.
+    /// Small answers, encoded back to back.
     small: Vec<u8>,
-    ends: VecDeque<usize>,
+    /// Their frames: those that are full, and the last one.
+    full: VecDeque<AnswersFrame>,
+    growing: AnswersFrame,
     large: VecDeque<LargeAnswer>,
     gather: SendBuffer,
     /// Answers queued or being sent, and their bytes.
@@ -84,7 +93,8 @@ impl ClientConnection {
             aside: VecDeque::new(),
             waiting: BTreeMap::new(),
             small: Vec::new(),
-            ends: VecDeque::new(),
+            full: VecDeque::new(),
+            growing: AnswersFrame::default(),
             large: VecDeque::new(),
             gather: SendBuffer::new(),
             answers: 0,
@@ -165,11 +175,13 @@ impl ClientConnection {
     }
 
     /// Bytes that a request counts for until it is answered.
+    #[inline(always)]
     fn charge(request: &Request) -> usize {
         ANSWER_BYTES + request.profile().cost_bytes
     }
 
     /// Accepts a request and returns its number on this node.
+    #[inline(always)]
     pub(crate) fn ask(&mut self, call: &ClientCall, now: Monotonic) -> u64 {
         let charge = ClientConnection::charge(&call.request);
         let reads = matches!(
@@ -247,6 +259,7 @@ impl ClientConnection {
     ///
     /// # Panics
     /// If the request is not in flight: each request is answered exactly once (R20).
+    #[inline(always)]
     pub(crate) fn answer(&mut self, request: u64, response: Response, room: usize) -> Monotonic {
         let asked = self.asked.remove(SlabKey(request)).expect("each request is answered exactly once");
         self.asked_bytes -= asked.charge;
@@ -256,6 +269,22 @@ impl ClientConnection {
             self.waiting.remove(&number);
         }
         let bytes = match response {
+            Ok(Reply::Appended { offsets, position, result }) => {
+                let result =
+                    result.as_deref().filter(|result| HEADER_BYTES + result.len() <= asked.charge + room);
+                self.queue_small(|out| encode_appended(out, number, offsets, position, result))
+            }
+            other => self.queue(number, other),
+        };
+        self.answers += 1;
+        self.answer_bytes += bytes;
+        asked.arrived
+    }
+
+    /// Queues an answer of any size, and returns its bytes.
+    #[inline(never)]
+    fn queue(&mut self, number: u64, response: Response) -> usize {
+        match response {
             Ok(Reply::Records(r)) => {
                 let bytes = r.records.iter().map(Bytes::len).sum();
                 if bytes > APPEND_BYTES_MAX {
@@ -282,50 +311,43 @@ impl ClientConnection {
                     self.small(number, &Err(RequestError::unavailable(UnavailableReason::Other, why)))
                 }
             },
-            Ok(Reply::Appended { offsets, position, result: Some(result) })
-                if HEADER_BYTES + result.len() > asked.charge + room =>
-            {
-                self.small(number, &Ok(Reply::Appended { offsets, position, result: None }))
-            }
             small => self.small(number, &small),
-        };
-        self.answers += 1;
-        self.answer_bytes += bytes;
-        asked.arrived
+        }
     }
 
     fn small(&mut self, number: u64, response: &Response) -> usize {
+        self.queue_small(|out| encode_answer(out, number, response))
+    }
+
+    #[inline]
+    fn queue_small(&mut self, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         let before = self.small.len();
-        encode_answer(&mut self.small, number, response);
-        self.ends.push_back(self.small.len());
-        self.small.len() - before
+        encode(&mut self.small);
+        let bytes = self.small.len() - before;
+        if self.growing.bytes + bytes > META_BYTES_MAX as usize {
+            self.full.push_back(std::mem::take(&mut self.growing));
+        }
+        self.growing.answers += 1;
+        self.growing.bytes += bytes;
+        bytes
     }
 
     pub(crate) fn has_answers(&self) -> bool {
-        !self.ends.is_empty() || !self.large.is_empty()
+        !self.small.is_empty() || !self.large.is_empty()
     }
 
     /// The bytes of the next send. Call [`Self::sent`] when it has ended.
     pub(crate) fn take(&mut self) -> Pieces {
         let gather = &mut self.gather;
         let mut from = 0;
-        while !self.ends.is_empty() && gather.bytes() < SEND_BYTES_MAX {
-            let mut to = from;
-            while let Some(end) = self.ends.front().copied().filter(|e| e - from <= META_BYTES_MAX as usize) {
-                to = end;
-                self.sending += 1;
-                self.ends.pop_front();
-            }
-            gather.frame(FrameKind::Answers, [0; 5], &self.small[from..to]);
-            from = to;
+        while from < self.small.len() && gather.bytes() < SEND_BYTES_MAX {
+            let frame = self.full.pop_front().unwrap_or_else(|| std::mem::take(&mut self.growing));
+            gather.frame(FrameKind::Answers, [0; 5], &self.small[from..][..frame.bytes]);
+            self.sending += frame.answers;
+            from += frame.bytes;
         }
         self.sending_bytes += from;
-        if self.ends.is_empty() {
-            self.small.clear();
-        } else {
-            self.small.drain(..from);
-            self.ends.iter_mut().for_each(|end| *end -= from);
-        }
+        self.small.drain(..from);
         while let Some(large) = self.large.pop_front() {
             let pieces =
                 if let LargeAnswer::Records { records, .. } = &large { 2 * records.len() } else { 0 };

@@ -10,7 +10,7 @@ mod connection;
 mod tally;
 
 use crate::access::{AccessGate, Caller};
-use crate::connections::{CLIENT_BUFFER, Connections, NetContext};
+use crate::connections::{CLIENT_BUFFER, Connections, NetContext, Outgoing};
 use crate::options::Limits;
 use crate::wire::{self, ClientCall, FrameHeader, FrameKind, RefusalCode, ServerHello, WireError};
 use budget::{Budget, ClientMemory, Share, cost};
@@ -22,7 +22,6 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{ClientRef, QueueLevel, TransportEvent};
 use tidelog_connection::{KeyMap, Pipe, SlabKey};
-use tidelog_io::Pieces;
 use tidelog_metadata::Outcome;
 use tidelog_protocol::{Operation, Reply, Request, RequestError, Response, SessionScope, Write};
 use tidelog_types::{Address, Monotonic};
@@ -78,6 +77,7 @@ enum PauseReason {
 
 impl ClientState {
     /// Counts the client's bytes in the total of all clients.
+    #[inline(always)]
     fn charge(&mut self, budget: &mut Budget, pipe: &Pipe) {
         let buffer = pipe.inbound.holds();
         let upload = if buffer > CLIENT_BUFFER.1 { buffer } else { 0 };
@@ -130,6 +130,8 @@ impl ClientServer {
     // --- arrival and departure ---------------------------------------------------------------------------
 
     /// Takes over a connection whose client expects the cluster `expects`, and greets or refuses the client.
+    #[cold]
+    #[inline(never)]
     pub(crate) fn adopt(
         &mut self,
         cx: &mut NetContext<'_>,
@@ -273,6 +275,11 @@ impl ClientServer {
             self.clients.get_mut(key).into_iter().for_each(|client| client.hold = PauseReason::No);
             self.read(cx, key);
         }
+    }
+
+    /// Whether there is a [deadline](Self::deadline).
+    pub(crate) fn has_deadline(&self) -> bool {
+        self.gate.has_news() || !self.paused.is_empty()
     }
 
     /// The time at which [`Self::enforce`] has work.
@@ -435,6 +442,7 @@ impl ClientServer {
     }
 
     /// Audits an answer that is a denial. That of the consistent core becomes an error like the others.
+    #[inline(never)]
     fn note_denial(&self, connections: &mut Connections, to: ClientRef, response: &mut Response) {
         let key = SlabKey(to.connection);
         if let Ok(Reply::Appended { result: Some(result), .. }) = response
@@ -449,8 +457,15 @@ impl ClientServer {
     }
 
     /// Takes the frames of a client's next send.
-    pub(crate) fn take_outgoing(&mut self, key: SlabKey) -> Pieces {
-        self.clients.get_mut(key).map_or_else(Pieces::new, |client| client.requests.take())
+    pub(crate) fn take_outgoing(&mut self, key: SlabKey) -> Outgoing {
+        let Some(client) = self.clients.get_mut(key) else { return Outgoing::default() };
+        let frames = client.requests.take();
+        // A rate counts the bytes from the end of their send on.
+        let is_awaited = client.hold != PauseReason::No
+            || client.requests.has_answers()
+            || client.requests.first_deferred_bytes().is_some()
+            || client.caller.has_rate();
+        Outgoing { frames, is_quiet: !is_awaited }
     }
 
     /// Releases the answers of a completed send, and resumes the client if it waited for that.
@@ -489,6 +504,11 @@ impl ClientServer {
         if able && !std::mem::replace(&mut client.reads_wait, true) {
             self.waiting_reads.push_back(key);
         }
+    }
+
+    /// Whether [`Self::resume_waiting`] may have work.
+    pub(crate) fn has_waiting(&self) -> bool {
+        !(self.waiting_others.is_empty() && self.waiting_reads.is_empty() && self.uploads.is_empty())
     }
 
     /// Resumes the clients that wait for memory, longest-waiting first.
@@ -656,6 +676,10 @@ mod tests {
         assert_eq!(taken.len(), 2);
         server.respond(&mut rig.connections, taken[0], Err(RequestError::TokenTooOld { newest: 1 }));
         rig.connections.flush(&mut rig.io, |key, _| server.take_outgoing(key));
+        assert!(
+            matches!(rig.io.submitted.last(), Some((_, tidelog_io::Op::Send { .. }))),
+            "its end starts a turn"
+        );
         assert_eq!((rig.complete_send(key), requests(&mut rig).len()), (FrameKind::Answers, 0));
         server.sent(&mut rig.cx(), key);
         assert_eq!(requests(&mut rig).len(), 1);
@@ -676,6 +700,16 @@ mod tests {
             server.resume_waiting(&mut rig.cx());
         }
         assert_eq!(server.bytes(), 0);
+    }
+
+    #[test]
+    fn an_answer_that_nothing_waits_for_is_sent_quietly() {
+        let (mut rig, mut server) = (Rig::new(), ClientServer::new(Limits::default(), Default::default()));
+        let (key, _) = connect(&mut rig, &mut server);
+        ask(&mut rig, &mut server, key, 1);
+        let asked = requests(&mut rig)[0];
+        server.respond(&mut rig.connections, asked, Err(RequestError::Unknown));
+        assert!(server.take_outgoing(key).is_quiet && !server.has_waiting());
     }
 
     #[test]

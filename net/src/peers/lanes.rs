@@ -2,7 +2,7 @@
 //!
 //! Every message without records is urgent. It takes 64 bytes, and all queued ones leave in one frame. Shard heartbeats
 //! keep their place among them, because a heartbeat describes the state after the messages before it. Bulk frames
-//! follow, as many as fit one bounded send. Their records are sent without copying.
+//! follow, as many as fit one bounded send. Each message is encoded once, into its frame's array.
 //!
 //! Small appends that follow each other share a frame, whatever their partitions are. A shared frame stays below the size
 //! of a large payload, for which the receiver would take an aligned buffer.
@@ -22,46 +22,83 @@ use tidelog_types::memory::QUEUE_KEPT;
 /// The most messages in one frame, allowing for a slot of replica names with each.
 const FRAME_MESSAGES_MAX: usize = META_BYTES_MAX as usize / (2 * SLOT_BYTES);
 
-/// An encoded message, preceded by the names of its replicas if it has any.
-#[derive(Debug)]
-struct EncodedMessage {
-    both: [[u8; SLOT_BYTES]; 2],
-    has_names: bool,
-}
-
-impl EncodedMessage {
-    fn of(message: &PeerMessage) -> EncodedMessage {
-        let names = encode_ends(message.partition, message.ends);
-        let both = [names.unwrap_or([0; SLOT_BYTES]), encode_message(message.partition, &message.message)];
-        EncodedMessage { both, has_names: names.is_some() }
-    }
-
-    fn bytes(&self) -> &[u8] {
-        if self.has_names { self.both.as_flattened() } else { &self.both[1] }
-    }
-}
-
-/// An item in the urgent lane.
-#[derive(Debug)]
-enum UrgentItem {
-    Message(EncodedMessage),
-    /// The place of the oldest queued shard heartbeat.
-    ShardHeartbeat,
-}
-
-/// A message with records.
-#[derive(Debug)]
-struct BulkMessage {
+/// A queued frame, and its part of its lane's arrays.
+#[derive(Clone, Copy, Debug)]
+struct QueuedFrame {
     kind: FrameKind,
-    slots: EncodedMessage,
-    records: Pieces,
+    messages: usize,
+    slots: usize,
+    pieces: usize,
     record_bytes: usize,
+    /// The bytes of the last message's records.
+    last_share: usize,
 }
 
-impl BulkMessage {
-    /// The bytes of the message in a frame of its own.
+impl QueuedFrame {
+    fn new(kind: FrameKind) -> QueuedFrame {
+        QueuedFrame { kind, messages: 0, slots: 0, pieces: 0, record_bytes: 0, last_share: 0 }
+    }
+
+    /// Whether a further message may share the frame.
+    fn takes(&self, kind: FrameKind, record_bytes: usize) -> bool {
+        self.kind == kind
+            && kind != FrameKind::Fetched
+            && self.messages < FRAME_MESSAGES_MAX
+            && self.record_bytes + record_bytes < LARGE_PAYLOAD_BYTES
+    }
+
+    /// The bytes of its messages, each in a frame of its own.
     fn bytes(&self) -> usize {
-        HEADER_BYTES + self.slots.bytes().len() + self.record_bytes
+        self.messages * HEADER_BYTES + self.slots * SLOT_BYTES + self.record_bytes
+    }
+}
+
+/// Frames in their order. The last one may still grow.
+#[derive(Debug, Default)]
+struct Lane {
+    frames: VecDeque<QueuedFrame>,
+    /// The encoded messages of all frames, each behind the names of its replicas if it has any.
+    slots: Vec<[u8; SLOT_BYTES]>,
+    messages: usize,
+}
+
+impl Lane {
+    /// Encodes a message into the last frame or a new one, and returns that frame.
+    #[inline(always)]
+    fn push(&mut self, kind: FrameKind, message: &PeerMessage, record_bytes: usize) -> &mut QueuedFrame {
+        if !self.frames.back().is_some_and(|last| last.takes(kind, record_bytes)) {
+            self.frames.push_back(QueuedFrame::new(kind));
+        }
+        let frame = self.frames.back_mut().expect("there is a frame");
+        if record_bytes > 0 {
+            if let Some(before) = self.slots.last_mut().filter(|_| frame.messages > 0) {
+                set_share(before, frame.last_share as u32);
+            }
+            (frame.record_bytes, frame.last_share) = (frame.record_bytes + record_bytes, record_bytes);
+        }
+        if let Some(names) = encode_ends(message.partition, message.ends) {
+            self.slots.push(names);
+            frame.slots += 1;
+        }
+        self.slots.push(encode_message(message.partition, &message.message));
+        frame.slots += 1;
+        frame.messages += 1;
+        self.messages += 1;
+        frame
+    }
+
+    fn shrink(&mut self) {
+        self.frames.shrink_to(QUEUE_KEPT);
+        self.slots.shrink_to(2 * QUEUE_KEPT);
+    }
+}
+
+/// Removes the first `count` items.
+fn drop_front<T>(items: &mut Vec<T>, count: usize) {
+    if count == items.len() {
+        items.clear();
+    } else {
+        items.drain(..count);
     }
 }
 
@@ -69,15 +106,15 @@ impl BulkMessage {
 #[derive(Debug, Default)]
 pub(crate) struct Lanes {
     control: Vec<u8>,
-    urgent: VecDeque<UrgentItem>,
-    /// The shard heartbeats that have a place in `urgent`.
+    urgent: Lane,
+    /// The shard heartbeats that have a frame in `urgent`.
     shard_heartbeats: VecDeque<ShardHeartbeat>,
-    bulk: VecDeque<BulkMessage>,
-    gather: SendBuffer,
-    /// The messages of the frame that is being encoded.
-    meta: Vec<u8>,
-    /// Their records.
+    bulk: Lane,
+    /// The records of all frames in `bulk`.
     records: Vec<Bytes>,
+    gather: SendBuffer,
+    /// The shard heartbeat that is being encoded.
+    meta: Vec<u8>,
     /// Bytes of bulk frames queued or being sent.
     bulk_bytes: usize,
     /// The part of `bulk_bytes` that is being sent.
@@ -99,18 +136,17 @@ impl Lanes {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.control.is_empty() && self.urgent.is_empty() && self.bulk.is_empty()
+        self.control.is_empty() && self.urgent.frames.is_empty() && self.bulk.frames.is_empty()
     }
 
     /// Queues a message. Returns `false` if its lane is full.
-    pub(crate) fn push(&mut self, message: PeerMessage) -> bool {
-        let slots = EncodedMessage::of(&message);
+    pub(crate) fn push(&mut self, mut message: PeerMessage) -> bool {
         let records: usize = message.records.iter().map(Bytes::len).sum();
         assert!(records <= APPEND_BYTES_MAX, "an append message of {records} bytes is over the limit");
         if records == 0 {
-            let room = self.urgent.len() - self.shard_heartbeats.len() < self.messages_max;
+            let room = self.urgent.messages < self.messages_max;
             if room {
-                self.urgent.push_back(UrgentItem::Message(slots));
+                self.urgent.push(FrameKind::Messages, &message, 0);
             }
             return room;
         }
@@ -120,13 +156,15 @@ impl Lanes {
             }
             PeerBody::Raft(_) => FrameKind::Append,
         };
-        let bulk = BulkMessage { kind, slots, records: message.records, record_bytes: records };
+        let slots = 1 + usize::from(message.ends != Default::default());
+        let bytes = HEADER_BYTES + slots * SLOT_BYTES + records;
         // A single message larger than the budget may still go when nothing else is queued.
-        let room = self.bulk.len() < self.messages_max
-            && (self.bulk_bytes == 0 || self.bulk_bytes + bulk.bytes() <= self.bytes_max);
+        let room = self.bulk.messages < self.messages_max
+            && (self.bulk_bytes == 0 || self.bulk_bytes + bytes <= self.bytes_max);
         if room {
-            self.bulk_bytes += bulk.bytes();
-            self.bulk.push_back(bulk);
+            self.bulk_bytes += bytes;
+            self.bulk.push(kind, &message, records).pieces += message.records.len();
+            self.records.extend(message.records.iter_mut().map(std::mem::take));
         }
         room
     }
@@ -134,7 +172,7 @@ impl Lanes {
     /// Queues a shard heartbeat behind all messages so far.
     pub(crate) fn push_shard_heartbeat(&mut self, shard_heartbeat: ShardHeartbeat) {
         self.shard_heartbeats.push_back(shard_heartbeat);
-        self.urgent.push_back(UrgentItem::ShardHeartbeat);
+        self.urgent.frames.push_back(QueuedFrame::new(FrameKind::ShardHeartbeat));
     }
 
     /// Returns the number of queued shard heartbeats. The caller must bound it.
@@ -149,83 +187,68 @@ impl Lanes {
 
     /// Bytes of bulk data that may still be queued.
     pub(crate) fn room(&self) -> usize {
-        if self.bulk.len() >= self.messages_max { 0 } else { self.bytes_max.saturating_sub(self.bulk_bytes) }
+        if self.bulk.messages >= self.messages_max {
+            0
+        } else {
+            self.bytes_max.saturating_sub(self.bulk_bytes)
+        }
     }
 
     /// Returns the bytes of the next send; call [`Self::sent`] when it completes. `durable` is the epoch of this node's
     /// WAL and its last durable batch.
     pub(crate) fn take(&mut self, established: bool, durable: [u64; 2]) -> Pieces {
-        let fields = [durable[0], durable[1], 0, 0, 0];
-        let (gather, meta) = (&mut self.gather, &mut self.meta);
         if !self.control.is_empty() {
-            gather.encoded(&std::mem::take(&mut self.control));
+            self.gather.encoded(&std::mem::take(&mut self.control));
         }
-        if !established {
-            return gather.finish();
+        if established && !self.urgent.frames.is_empty() {
+            self.take_urgent(durable);
         }
-        while gather.bytes() < SEND_BYTES_MAX {
-            meta.clear();
-            let mut count = 0;
-            while count < FRAME_MESSAGES_MAX
-                && let Some(UrgentItem::Message(slots)) =
-                    self.urgent.pop_front_if(|next| matches!(next, UrgentItem::Message(_)))
-            {
-                meta.extend_from_slice(slots.bytes());
-                count += 1;
-            }
-            if count > 0 {
-                gather.frame(FrameKind::Messages, fields, meta);
-            } else if let Some(shard_heartbeat) = self.shard_heartbeats.pop_front() {
-                self.urgent.pop_front();
-                encode_shard_heartbeat(&shard_heartbeat, meta);
-                gather.frame(
-                    FrameKind::ShardHeartbeat,
-                    shard_heartbeat_fields(durable, &shard_heartbeat),
-                    meta,
-                );
-            } else {
-                break;
-            }
+        if established && !self.bulk.frames.is_empty() {
+            self.take_bulk(durable);
         }
-        // The first message goes in any case.
-        let mut bytes_free = SEND_BYTES_MAX.saturating_sub(gather.bytes());
-        bytes_free = bytes_free.max(self.bulk.front().map_or(0, BulkMessage::bytes));
-        while self.take_frame(fields, &mut bytes_free) {}
         self.gather.finish()
     }
 
-    /// Moves the next bulk message into the send, with all that can share its frame. Returns `false` if it does not fit.
-    fn take_frame(&mut self, fields: [u64; 5], bytes_free: &mut usize) -> bool {
-        // The frame's head is one more piece.
-        let (pieces, is_first) = (self.gather.pieces() + 1, self.gather.pieces() == 1);
-        let fits = |next: &BulkMessage, taken: &[Bytes], bytes_free: usize| {
-            next.bytes() <= bytes_free && pieces + taken.len() + next.records.len() <= SEND_PIECES_MAX
-        };
-        let Some(mut last) = self.bulk.pop_front_if(|next| is_first || fits(next, &[], *bytes_free)) else {
-            return false;
-        };
-        let (kind, mut payload_bytes) = (last.kind, 0);
-        self.meta.clear();
-        for count in 1.. {
-            *bytes_free -= last.bytes();
-            self.sending += last.bytes();
-            payload_bytes += last.record_bytes;
-            self.records.extend(last.records);
-            let next = self.bulk.pop_front_if(|next| {
-                (kind, next.kind) == (FrameKind::Append, FrameKind::Append)
-                    && count < FRAME_MESSAGES_MAX
-                    && payload_bytes + next.record_bytes < LARGE_PAYLOAD_BYTES
-                    && fits(next, &self.records, *bytes_free)
-            });
-            if next.is_some() {
-                set_share(&mut last.slots.both[1], last.record_bytes as u32);
+    fn take_urgent(&mut self, durable @ [epoch, batch]: [u64; 2]) {
+        let mut slots = 0;
+        while let Some(frame) = self.urgent.frames.pop_front_if(|_| self.gather.bytes() < SEND_BYTES_MAX) {
+            if frame.kind == FrameKind::Messages {
+                self.gather.frame(
+                    FrameKind::Messages,
+                    [epoch, batch, 0, 0, 0],
+                    self.urgent.slots[slots..][..frame.slots].as_flattened(),
+                );
+                slots += frame.slots;
+                self.urgent.messages -= frame.messages;
+            } else if let Some(heartbeat) = self.shard_heartbeats.pop_front() {
+                self.meta.clear();
+                encode_shard_heartbeat(&heartbeat, &mut self.meta);
+                self.gather.frame(frame.kind, shard_heartbeat_fields(durable, &heartbeat), &self.meta);
             }
-            self.meta.extend_from_slice(last.slots.bytes());
-            let Some(next) = next else { break };
-            last = next;
         }
-        self.gather.frame_with(kind, fields, &self.meta, self.records.drain(..));
-        true
+        drop_front(&mut self.urgent.slots, slots);
+    }
+
+    fn take_bulk(&mut self, [epoch, batch]: [u64; 2]) {
+        let fits = |frame: &QueuedFrame, send: &SendBuffer| {
+            send.bytes() + frame.bytes() <= SEND_BYTES_MAX && send.pieces() + frame.pieces < SEND_PIECES_MAX
+        };
+        let (mut slots, mut pieces) = (0, 0);
+        // The first frame goes in any case.
+        while let Some(frame) = self.bulk.frames.pop_front_if(|next| slots == 0 || fits(next, &self.gather)) {
+            let meta = self.bulk.slots[slots..][..frame.slots].as_flattened();
+            self.gather.frame_with(
+                frame.kind,
+                [epoch, batch, 0, 0, 0],
+                meta,
+                &self.records[pieces..][..frame.pieces],
+            );
+            (slots, pieces) = (slots + frame.slots, pieces + frame.pieces);
+            self.bulk.messages -= frame.messages;
+            self.sending += frame.bytes();
+        }
+        drop_front(&mut self.bulk.slots, slots);
+        drop_front(&mut self.records, pieces);
     }
 
     /// Releases the taken bytes, which the kernel has now accepted.
@@ -233,8 +256,9 @@ impl Lanes {
         self.bulk_bytes -= std::mem::take(&mut self.sending);
         self.sends = self.sends.wrapping_add(1);
         if self.sends == 0 {
-            self.urgent.shrink_to(QUEUE_KEPT);
-            self.bulk.shrink_to(QUEUE_KEPT);
+            self.urgent.shrink();
+            self.bulk.shrink();
+            self.records.shrink_to(QUEUE_KEPT);
         }
     }
 }

@@ -11,13 +11,14 @@ mod peer;
 mod searches;
 mod trust;
 
-use crate::connections::{Connection, ConnectionRole, Connections, NetContext};
+use crate::connections::{Connection, ConnectionRole, Connections, NetContext, Outgoing};
 use crate::options::{CHANNEL_TIMEOUT_HEARTBEATS, NetOptions};
 use crate::wire::{self, FrameKind, NODES_MAX, PeerHello, Refusal, RefusalCode, WireError};
 use core::time::Duration;
 use peer::{CHECKS_MAX, Channel, Peer, PeerEndpoint};
 use searches::{AGAIN, AGAIN_CONNECTED, SearchPurpose, Searches, not_found};
 use std::collections::BTreeMap;
+use std::iter::once_with;
 use std::ops::Bound;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::{Hello, HelloRefused, HelloVerdict, judge, judge_joined_node};
@@ -26,8 +27,9 @@ use tidelog::internal::transport::{
     AddressUpdate, DiscoveredNode, ExpulsionReason, NotFound, PeerMessage, PeerShard, QueueLevel,
     ShardHeartbeat, TransportEvent, owner, share_partition,
 };
-use tidelog_connection::{KeyMap, NetOp, ProvenIdentity, SlabKey, close_stray, io_tag};
+use tidelog_connection::{Inbound, KeyMap, NetOp, ProvenIdentity, SlabKey, close_stray, io_tag};
 use tidelog_io::{Io, IoError, IoErrorKind, Op, Output, Pieces};
+use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, ShardId};
 use trust::Trust;
 
@@ -120,7 +122,9 @@ impl PeerNetwork {
     }
 
     pub(crate) fn take_deferred(&mut self, events: &mut Vec<TransportEvent>) {
-        events.append(&mut self.deferred);
+        if self.has_deferred() {
+            events.append(&mut self.deferred);
+        }
     }
 
     // --- messages ----------------------------------------------------------------------------------------
@@ -175,9 +179,12 @@ impl PeerNetwork {
     }
 
     /// Takes the frames of a connection's next send.
-    pub(crate) fn take_outgoing(&mut self, key: SlabKey) -> Pieces {
-        let Some(channel) = self.channels.get_mut(key) else { return Pieces::new() };
-        channel.lanes.take(channel.established, self.durable)
+    pub(crate) fn take_outgoing(&mut self, key: SlabKey) -> Outgoing {
+        let Some(channel) = self.channels.get_mut(key) else { return Outgoing::default() };
+        // With less room, a replica may wait for the bytes that this send releases.
+        let has_room = channel.lanes.room() >= APPEND_BYTES_MAX;
+        let frames = channel.lanes.take(channel.established, self.durable);
+        Outgoing { frames, is_quiet: has_room && channel.established && channel.lanes.is_empty() }
     }
 
     /// Releases the messages of a completed send.
@@ -222,25 +229,7 @@ impl PeerNetwork {
                 kind @ (FrameKind::Messages | FrameKind::Append | FrameKind::Fetched) => {
                     if let Some(from) = channel.peer() {
                         self.openings.note_durable((from.node, from.shard), epoch, batch);
-                        let mut deliver = |(partition, ends, message), records| {
-                            channel.check_sender(partition, ends)?;
-                            let message = PeerMessage { partition, ends, message, records };
-                            cx.events.push(TransportEvent::Peer { from, message });
-                            Ok::<_, WireError>(())
-                        };
-                        let (payload, meta) = (inbound.payload(), inbound.meta());
-                        match kind {
-                            FrameKind::Messages => wire::decode_messages(meta)
-                                .try_for_each(|told| deliver(told?, Pieces::new()))?,
-                            FrameKind::Append => {
-                                wire::decode_appends(meta, payload).try_for_each(|append| {
-                                    append.and_then(|(told, records)| {
-                                        deliver(told, Pieces::from_buf([records]))
-                                    })
-                                })?
-                            }
-                            _ => deliver(wire::decode_fetched(meta)?, Pieces::from_buf([payload]))?,
-                        }
+                        deliver_messages(channel, from, kind, inbound, cx.events)?;
                     }
                 }
                 FrameKind::ShardHeartbeat => {
@@ -465,6 +454,8 @@ impl PeerNetwork {
     }
 
     /// Handles a completed connect.
+    #[cold]
+    #[inline(never)]
     pub(crate) fn connected(
         &mut self,
         cx: &mut NetContext<'_>,
@@ -520,6 +511,8 @@ impl PeerNetwork {
     // --- hellos and refusals -----------------------------------------------------------------------------
 
     /// Takes over an accepted connection whose first frame was `hello`.
+    #[cold]
+    #[inline(never)]
     pub(crate) fn adopt(&mut self, cx: &mut NetContext<'_>, key: SlabKey, hello: PeerHello) {
         let Some(connection) = cx.connections.get_mut(key) else { return };
         connection.become_peer();
@@ -528,6 +521,8 @@ impl PeerNetwork {
         self.read(cx, key);
     }
 
+    #[cold]
+    #[inline(never)]
     fn on_hello(&mut self, cx: &mut NetContext<'_>, key: SlabKey, heard: PeerHello) {
         let Some(own) = &self.hello else { return };
         let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
@@ -723,6 +718,8 @@ impl PeerNetwork {
         }
     }
 
+    #[cold]
+    #[inline(never)]
     fn on_refusal(&mut self, cx: &mut NetContext<'_>, key: SlabKey, refusal: &Refusal) {
         let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
         let Some(channel) = self.channels.get(key) else { return };
@@ -1124,6 +1121,40 @@ impl PeerNetwork {
             found: found.map_err(|why| NotFound { again: false, why }),
         });
     }
+}
+
+/// Passes the messages of the current frame to the shard.
+#[inline(never)]
+fn deliver_messages(
+    channel: &Channel,
+    from: PeerShard,
+    kind: FrameKind,
+    inbound: &mut Inbound,
+    events: &mut Vec<TransportEvent>,
+) -> Result<(), WireError> {
+    let event = |(partition, ends, message), records| TransportEvent::Peer {
+        from,
+        message: PeerMessage { partition, ends, message, records },
+    };
+    if kind == FrameKind::Messages {
+        for told in wire::decode_messages(inbound.meta()) {
+            let told = told?;
+            channel.check_sender(told.0, told.1)?;
+            events.extend(once_with(|| event(told, Pieces::new())));
+        }
+    } else if kind == FrameKind::Append {
+        let payload = inbound.payload();
+        for append in wire::decode_appends(inbound.meta(), payload) {
+            let (told, records) = append?;
+            channel.check_sender(told.0, told.1)?;
+            events.extend(once_with(|| event(told, Pieces::from_buf([records]))));
+        }
+    } else {
+        let told = wire::decode_fetched(inbound.meta())?;
+        channel.check_sender(told.0, told.1)?;
+        events.push(event(told, Pieces::from_buf([inbound.payload()])));
+    }
+    Ok(())
 }
 
 /// The code that goes with the reason of a refusal.

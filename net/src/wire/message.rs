@@ -12,7 +12,7 @@ use tidelog::internal::transport::{PeerBody, ReplicaPair, SnapshotMessage};
 use tidelog_consensus::{
     Append, AssertingMessage, DiskHealth, DiskState, FreeMessage, Message, RepairMessage,
 };
-use tidelog_protocol::frame::{Reader, WireError};
+use tidelog_protocol::frame::WireError;
 use tidelog_types::{Generation, Incarnation, Index, PartitionId, Position, WallMs};
 
 /// Length of a message.
@@ -117,12 +117,14 @@ pub fn set_share(message: &mut [u8; SLOT_BYTES], bytes: u32) {
 }
 
 /// Encodes the slot that precedes a message and names its two replicas. Returns `None` if both are initial replicas.
+#[inline(always)]
 pub fn encode_ends(partition: PartitionId, ends: ReplicaPair) -> Option<[u8; SLOT_BYTES]> {
     let ReplicaPair { from, to, directory } = ends;
     let words = [from.index.0, to.index.0, to.generation.0, directory.0, 0];
     (ends != ReplicaPair::default()).then(|| encode(partition, (ENDS, false, from.generation, words)))
 }
 
+#[inline(always)]
 fn encode(partition: PartitionId, (code, granted, generation, words): MessageFields) -> [u8; SLOT_BYTES] {
     let mut slot = [0u8; SLOT_BYTES];
     let mut put = |at: usize, bytes: &[u8]| slot[at..at + bytes.len()].copy_from_slice(bytes);
@@ -155,30 +157,38 @@ pub(super) fn health_of(code: u64) -> Result<DiskHealth, WireError> {
 /// A message of a partition, and its two replicas.
 pub type AddressedMessage = (PartitionId, ReplicaPair, PeerBody);
 
-/// The content of one 64-byte slot.
-enum MessageSlot {
-    /// A message and its share.
-    Message(PeerBody, usize),
-    ReplicaPair(ReplicaPair),
+/// Takes the first message off `slots`, and returns it with its share.
+#[inline(always)] // the message is built where it is queued
+fn take_addressed(slots: &mut &[u8]) -> Result<(AddressedMessage, usize), WireError> {
+    let mut slot = take_slot(slots)?;
+    let (partition, mut ends) = (word(slot, 1), ReplicaPair::default());
+    if slot.starts_with(&[ENDS]) {
+        ends = decode_ends(slot)?;
+        slot = take_slot(slots)?;
+        if word(slot, 1) != partition {
+            return Err(WireError::Field("message behind its replicas"));
+        }
+    }
+    let (partition, share) =
+        (PartitionId(partition), usize::try_from(word(slot, 0) >> 32).unwrap_or(usize::MAX));
+    Ok(((partition, ends, decode_message(partition, slot)?), share))
 }
 
-/// Takes the first message off `slots`, and returns it with its share.
-fn take_addressed(slots: &mut &[u8]) -> Result<(AddressedMessage, usize), WireError> {
-    let mut next = || decode_slot(slots.split_off(..SLOT_BYTES).ok_or(WireError::Short)?);
-    match next()? {
-        (partition, MessageSlot::Message(message, share)) => {
-            Ok(((partition, ReplicaPair::default(), message), share))
-        }
-        (partition, MessageSlot::ReplicaPair(ends)) => match next()? {
-            (of, MessageSlot::Message(message, share)) if of == partition => {
-                Ok(((partition, ends, message), share))
-            }
-            _ => Err(WireError::Field("message behind its replicas")),
-        },
-    }
+#[inline]
+fn take_slot<'a>(slots: &mut &'a [u8]) -> Result<&'a [u8; SLOT_BYTES], WireError> {
+    let Some((slot, rest)) = slots.split_first_chunk() else { return Err(WireError::Short) };
+    *slots = rest;
+    Ok(slot)
+}
+
+/// One of the eight numbers of a slot.
+#[inline]
+fn word(slot: &[u8; SLOT_BYTES], at: usize) -> u64 {
+    slot.as_chunks().0.get(at).copied().map_or(0, u64::from_le_bytes)
 }
 
 /// Like [`take_addressed`], in a frame whose payload is not shared.
+#[inline(always)]
 fn take_unshared(slots: &mut &[u8]) -> Result<AddressedMessage, WireError> {
     match take_addressed(slots)? {
         (told, 0) => Ok(told),
@@ -186,29 +196,29 @@ fn take_unshared(slots: &mut &[u8]) -> Result<AddressedMessage, WireError> {
     }
 }
 
-fn decode_slot(slot: &[u8]) -> Result<(PartitionId, MessageSlot), WireError> {
-    let mut r = Reader::new(slot);
-    let code = r.u8()?;
-    let granted = match r.u8()? {
-        0 => false,
-        1 if matches!(code, APPEND | APPEND_REFUSED) => true,
-        _ => return Err(WireError::Field("granted")),
-    };
-    r.zeros(2, "reserved bytes of a message")?;
-    let share = r.len()?;
-    let partition = PartitionId(r.u64()?);
-    let generation = Generation(r.u64()?);
-    let words = [r.u64()?, r.u64()?, r.u64()?, r.u64()?, r.u64()?];
-    let [a, b, c, d, e] = words;
-    if code == ENDS {
-        let (from, to) = (Position::new(Index(a), generation), Position::new(Index(b), Generation(c)));
-        let ends = ReplicaPair { from, to, directory: Incarnation(d) };
-        // A directory is named only for a replica that an entry has added.
-        if share != 0 || e != 0 || d != 0 && to == Position::ZERO || ends == ReplicaPair::default() {
-            return Err(WireError::Field("replicas of a message"));
-        }
-        return Ok((partition, MessageSlot::ReplicaPair(ends)));
+#[inline(always)]
+fn decode_ends(slot: &[u8; SLOT_BYTES]) -> Result<ReplicaPair, WireError> {
+    let position =
+        |index, generation| Position::new(Index(word(slot, index)), Generation(word(slot, generation)));
+    let ends =
+        ReplicaPair { from: position(3, 2), to: position(4, 5), directory: Incarnation(word(slot, 6)) };
+    // A directory is named only for a replica that an entry has added.
+    let is_misnamed = ends.to == Position::ZERO && (ends.directory.0 != 0 || ends.from == Position::ZERO);
+    if word(slot, 0) != u64::from(ENDS) || word(slot, 7) != 0 || is_misnamed {
+        return Err(WireError::Field("replicas of a message"));
     }
+    Ok(ends)
+}
+
+#[inline(always)]
+fn decode_message(partition: PartitionId, slot: &[u8; SLOT_BYTES]) -> Result<PeerBody, WireError> {
+    let (code, granted) = match *slot {
+        [code, 0, 0, 0, ..] => (code, false),
+        [code @ (APPEND | APPEND_REFUSED), 1, 0, 0, ..] => (code, true),
+        _ => return Err(WireError::Field("flags of a message")),
+    };
+    let generation = Generation(word(slot, 2));
+    let words @ [a, b, c, d, e] = std::array::from_fn(|at| word(slot, 3 + at));
     let (message, unused) = match code {
         RARE => (decode_rare(partition, slot)?, 0),
         FETCH_SNAPSHOT => {
@@ -224,10 +234,11 @@ fn decode_slot(slot: &[u8]) -> Result<(PartitionId, MessageSlot), WireError> {
     if unused != 0 {
         return Err(WireError::Field("unused words of a message"));
     }
-    Ok((partition, MessageSlot::Message(message, share)))
+    Ok(message)
 }
 
 /// Decodes a Raft message with a fixed layout. Also returns the bitwise OR of the words that it does not use.
+#[inline(always)]
 fn raft_message((code, granted, generation, words): MessageFields) -> Result<(Message, u64), WireError> {
     let [a, b, c, d, e] = words;
     Ok(match code {
@@ -284,6 +295,7 @@ fn raft_message((code, granted, generation, words): MessageFields) -> Result<(Me
 ///
 /// # Errors
 /// At the first one that is not valid.
+#[inline]
 pub fn decode_messages(meta: &[u8]) -> impl Iterator<Item = Result<AddressedMessage, WireError>> + use<'_> {
     until_invalid(meta, take_unshared)
 }
@@ -305,12 +317,13 @@ pub fn decode_fetched(mut meta: &[u8]) -> Result<AddressedMessage, WireError> {
 ///
 /// # Errors
 /// At the first one that is neither an append nor a base, or whose share is not in the payload.
+#[inline]
 pub fn decode_appends(
     meta: &[u8],
     mut payload: Bytes,
 ) -> impl Iterator<Item = Result<(AddressedMessage, Bytes), WireError>> + use<'_> {
-    let none = meta.is_empty().then_some(Err(WireError::Short));
-    none.into_iter().chain(until_invalid(meta, move |slots| {
+    // A frame without a message is cut short.
+    until_invalid(if meta.is_empty() { &[0] } else { meta }, move |slots| {
         let (told, share) = take_addressed(slots)?;
         if !matches!(told.2, PeerBody::Raft(Message::Free(FreeMessage::Append(_) | FreeMessage::Base { .. })))
         {
@@ -321,10 +334,11 @@ pub fn decode_appends(
             false if (1..payload.len()).contains(&share) => Ok((told, payload.split_to(share))),
             _ => Err(WireError::Field("share of a message")),
         }
-    }))
+    })
 }
 
 /// Calls `take` until it has used up `slots`, or fails.
+#[inline]
 fn until_invalid<T>(
     mut slots: &[u8],
     mut take: impl FnMut(&mut &[u8]) -> Result<T, WireError>,

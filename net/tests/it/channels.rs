@@ -295,6 +295,7 @@ fn a_stalled_peer_costs_flat_memory_and_its_heartbeats_do_not_wait_for_bulk() {
     );
     let bulk: Vec<u64> = rounds.into_iter().filter(|r| *r != 77_777).collect();
     assert!(bulk.is_sorted(), "bulk in order");
+    cluster.turn(1); // it reaps the last send
     assert_eq!(cluster.node(1).net.room(NodeId(2), PartitionId(0)), budget, "all given back");
 }
 

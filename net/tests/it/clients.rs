@@ -67,6 +67,7 @@ fn pipelined_requests_keep_their_order_and_share_sends() {
     all_done(&mut cluster, 5000, 5 * SECOND);
     let log: Vec<Bytes> = cluster.nodes[&1].log.iter().map(|(_, p)| p.clone()).collect();
     assert!(log.into_iter().eq((0..5000).map(payload)));
+    cluster.turn(1); // it reaps the last send
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
 }
 

@@ -94,6 +94,7 @@ fn half_a_frame_and_one_byte_a_second_are_closed_after_their_time() {
     }
     works(&mut cluster);
     assert_eq!(cluster.nodes[&1].net.connections(), 3);
+    cluster.turn(1); // it reaps the last send
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
 }
 
@@ -273,6 +274,7 @@ fn slow_uploads_over_the_bound_all_arrive_the_oldest_first() {
     let all = |c: &Cluster| (20..30).all(|id| c.done(id).len() == 1);
     cluster.until(30 * SECOND, all);
     assert!((20..30).all(|id| cluster.done(id)[0].result.is_ok()));
+    cluster.turn(1); // it reaps the last send
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
 }
 
@@ -405,6 +407,7 @@ fn all_clients_together_stay_within_the_total() {
     assert!(
         (20..30).all(|id| cluster.done(id).len() == 100 && cluster.done(id).iter().all(|d| d.result.is_ok()))
     );
+    cluster.turn(1); // it reaps the last send
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
 }
 

@@ -412,6 +412,8 @@ impl Cluster {
         let node = self.node(from);
         let taken = node.net.send(NodeId(to), message);
         node.net.flush(&mut node.io);
+        let deadline = node.net.deadline();
+        self.world.sleep_until(from, deadline);
         taken
     }
 
@@ -534,6 +536,7 @@ impl Node {
             self.answer(client, &READ);
         }
         self.net.flush(&mut self.io);
+        self.io.world().sleep_until(self.io.node(), self.net.deadline());
     }
 
     fn answer(&mut self, client: ClientRef, request: &Request) {
@@ -626,6 +629,7 @@ impl Node {
             self.net.respond(client, Ok(appended(0)));
         }
         self.net.flush(&mut self.io);
+        self.io.world().sleep_until(self.io.node(), self.net.deadline());
     }
 
     pub(crate) fn rounds(&self) -> Vec<u64> {
