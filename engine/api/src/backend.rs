@@ -6,6 +6,7 @@ pub use crate::answer::{Answer, Answers, Responder, channel};
 pub use crate::clock::Clock;
 pub use crate::open_logs::OpenLogs;
 pub use crate::own_thread::{HostThread, assert_may_wait, enter_node_thread, on_shard_thread};
+pub use crate::waiting::{Turns, offer_turns};
 pub use crate::writer::WriterCore;
 
 use crate::{Pending, Target};

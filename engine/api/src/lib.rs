@@ -46,6 +46,7 @@ mod reader;
 mod request_queue;
 mod tail;
 mod target;
+mod waiting;
 mod writer;
 
 /// Everything that the crates of the back-ends export again.

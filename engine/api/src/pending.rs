@@ -7,7 +7,6 @@ use core::future::Future;
 use core::pin::Pin;
 use core::task::{Context, Poll, Waker};
 use core::time::Duration;
-use tidelog_io::wait_on_this_thread;
 use tidelog_protocol::{Reply, RequestError, UnavailableReason};
 
 pub(crate) type ReplyMapper<T> = fn(Reply) -> Result<T, Error>;
@@ -112,7 +111,7 @@ impl<T> Pending<T> {
 
     fn wait_for(mut self, time_max: Option<Duration>) -> Result<T, Error> {
         assert_may_wait("Pending::wait");
-        wait_on_this_thread(time_max, |cx| Pin::new(&mut self).poll(cx))
+        crate::waiting::wait(time_max, |cx| Pin::new(&mut self).poll(cx))
             .unwrap_or_else(|| Err((self.late)(time_max.unwrap_or_default())))
     }
 }

@@ -195,7 +195,7 @@ impl<T> RequestQueue<T> {
     pub fn wait(&mut self, time_max: Option<Duration>, done: &mut Vec<Completed<T>>) {
         assert_may_wait("RequestQueue::wait");
         // A spurious wake-up does not end the wait.
-        tidelog_io::wait_on_this_thread(time_max, |cx| self.poll(cx, done));
+        crate::waiting::wait(time_max, |cx| self.poll(cx, done));
     }
 
     /// Moves `next` and all other available answers to `done`.

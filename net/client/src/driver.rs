@@ -15,6 +15,7 @@ use tidelog_types::Monotonic;
 /// The caller polls the futures of the handles. It must not block on them, because no other thread makes progress.
 /// [`Client::nodes`] and [`Client::routing`] would block, and return nothing instead.
 pub struct Driver {
+    io: Box<dyn Io>,
     worker: Worker,
     client: Client,
     keeper: Arc<LeaseRenewer>,
@@ -28,11 +29,11 @@ impl Driver {
     pub fn new(mut io: Box<dyn Io>, options: ClientOptions) -> Driver {
         let clock = Clock::driven(io.clock().now, io.random());
         let (commands, inbox) = unbounded();
-        let client = Client::new(commands, io.waker(), None, clock.clone(), &options);
+        let client = Client::new(commands, (io.waker(), io.waker()), None, clock.clone(), &options);
         // With a keeper already set, the client starts no keeper thread.
         let keeper = Arc::new(LeaseRenewer::new(clock));
         *client.keeper() = Arc::downgrade(&keeper);
-        Driver { worker: Worker::new(io, options, inbox), client, keeper, said: Vec::new(), next_turn: None }
+        Driver { io, worker: Worker::new(options, inbox), client, keeper, said: Vec::new(), next_turn: None }
     }
 
     /// Returns the client's handle.
@@ -54,10 +55,11 @@ impl Driver {
 
     /// Receives and sends without waiting. Returns the time of the next turn, if nothing arrives before.
     pub fn turn(&mut self) -> Option<Monotonic> {
-        self.worker.receive(Wait::No);
-        let now = self.worker.now();
+        self.worker.receive(self.io.as_mut(), Wait::No);
+        let now = self.io.clock().now;
         self.set_time(now);
-        self.worker.send();
+        self.worker.send(self.io.as_mut());
+        self.worker.wake();
         self.worker.publish(&self.client.shared);
         self.keeper.poll_answers(&mut self.said, &mut Context::from_waker(Waker::noop()));
         let keep_after = self.keeper.turn(&self.client.consistent_core(), &mut self.said);

@@ -2,11 +2,12 @@
 //!
 //! Handles are cheap to clone and can be sent to any thread. Requests travel to the client's thread through a
 //! channel, with one wake-up for each batch. Results come back as futures, or in batches for callers with
-//! many requests in flight.
+//! many requests in flight. A lone caller that blocks does the work of that thread itself.
 
 use crate::consistent_core::ConsistentCore;
 use crate::leases::LeaseRenewer;
 use crate::route::ABANDONED_ALL_MAX;
+use crate::turns::SharedTurns;
 use crate::worker::{ClientShared, Worker, WorkerCommand};
 use crate::{ClientOptions, ClientRequest, Cluster, Error, Partition, Pending, RequestQueue, Target};
 use core::time::Duration;
@@ -14,8 +15,8 @@ use crossbeam_channel::{Sender, bounded, unbounded};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
-use tidelog_api::backend::{Clock, Via, send};
-use tidelog_io::{BackEnd, BackEndError, IoOptions, Waker, open_back_end};
+use tidelog_api::backend::{Clock, Turns, Via, send};
+use tidelog_io::{BackEnd, BackEndError, BlockingIo, IoOptions, Waker, open_back_end};
 use tidelog_protocol::{InvalidReason, NodeStatus, Reply, RequestError};
 use tidelog_types::{Address, NodeId, PartitionId, filled};
 
@@ -109,22 +110,21 @@ impl Client {
         let system = |what, message: String| BackEndError::System { what, message };
         let thread = std::thread::Builder::new()
             .name("tidelog-client".into())
-            .spawn(move || match open_back_end(back_end, &io_options) {
-                Ok(io) => {
-                    drop(opened.send(Ok(io.waker())));
-                    Worker::new(io, own, inbox).run();
+            .spawn(move || {
+                let started = |wakers| drop(opened.send(Ok(wakers)));
+                if let Err(error) = run_thread(back_end, &io_options, Worker::new(own, inbox), started) {
+                    drop(opened.send(Err(error)));
                 }
-                Err(error) => drop(opened.send(Err(error))),
             })
             .map_err(|e| system("starting the client's thread", e.to_string()))?;
-        let waker =
+        let wakers =
             ready.recv().unwrap_or_else(|e| Err(system("starting the client's thread", e.to_string())))?;
-        Ok(Client::new(commands, waker, Some(thread), Clock::default(), &options))
+        Ok(Client::new(commands, wakers, Some(thread), Clock::default(), &options))
     }
 
     pub(crate) fn new(
         commands: Sender<WorkerCommand>,
-        waker: Waker,
+        (waker, sender): (Waker, Waker),
         thread: Option<JoinHandle<()>>,
         clock: Clock,
         options: &ClientOptions,
@@ -133,6 +133,7 @@ impl Client {
         let shared = Arc::new(ClientShared {
             commands,
             waker,
+            sender,
             cluster,
             thread,
             keeper,
@@ -248,4 +249,24 @@ impl Client {
     pub fn consistent_core(&self) -> ConsistentCore {
         ConsistentCore { client: self.clone() }
     }
+}
+
+/// Runs the client's thread. `started` gets [`ClientShared::waker`] and [`ClientShared::sender`].
+fn run_thread(
+    back_end: BackEnd,
+    options: &IoOptions,
+    mut worker: Worker,
+    started: impl FnOnce((Waker, Waker)),
+) -> Result<(), BackEndError> {
+    if back_end == BackEnd::Blocking {
+        let turns = SharedTurns::new(BlockingIo::open(options)?, worker)?;
+        started((turns.interrupter(), turns.sender()));
+        turns.serve();
+    } else {
+        // A ring has one issuer, so no caller can run its turns.
+        let mut io = open_back_end(back_end, options)?;
+        started((io.waker(), io.waker()));
+        while worker.serve(io.as_mut()) {}
+    }
+    Ok(())
 }

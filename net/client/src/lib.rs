@@ -47,6 +47,7 @@ mod link;
 mod options;
 mod request;
 mod route;
+mod turns;
 mod watch;
 mod worker;
 

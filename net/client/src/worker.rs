@@ -1,4 +1,4 @@
-//! The client's thread, and the commands that handles send to it.
+//! The client's turns, and the commands that handles queue for them.
 
 use crate::leases::LeaseRenewer;
 use crate::{ClientCore, ClientOptions, ClientRequest, Error, FinishedRequest};
@@ -31,7 +31,10 @@ pub(crate) enum WorkerCommand {
 #[derive(Debug)]
 pub(crate) struct ClientShared {
     pub(crate) commands: Option<Sender<WorkerCommand>>,
+    /// Causes a turn on another thread.
     pub(crate) waker: Waker,
+    /// Causes a turn for new requests, perhaps on the calling thread.
+    pub(crate) sender: Waker,
     /// The cluster's tag, cached on first use.
     pub(crate) cluster: OnceLock<u32>,
     pub(crate) thread: Option<JoinHandle<()>>,
@@ -104,7 +107,7 @@ impl Backend for ClientShared {
 
     fn submit(&self, request: Request, via: &Via, responder: Responder) -> Option<&Waker> {
         self.queue(WorkerCommand::Request(ClientRequest::via(request, via), responder));
-        Some(&self.waker)
+        Some(&self.sender)
     }
 
     fn note_dropped(&self, _: PartitionId) {
@@ -146,9 +149,8 @@ impl ResultSink {
     }
 }
 
-/// The client's thread.
+/// The state of the client's turns.
 pub(crate) struct Worker {
-    io: Box<dyn Io>,
     core: ClientCore,
     inbox: Receiver<WorkerCommand>,
     sinks: Slab<ResultSink>,
@@ -165,9 +167,8 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub(crate) fn new(io: Box<dyn Io>, options: ClientOptions, inbox: Receiver<WorkerCommand>) -> Worker {
+    pub(crate) fn new(options: ClientOptions, inbox: Receiver<WorkerCommand>) -> Worker {
         Worker {
-            io,
             core: ClientCore::new(options),
             inbox,
             sinks: Slab::new(),
@@ -180,41 +181,62 @@ impl Worker {
         }
     }
 
-    pub(crate) fn run(mut self) {
-        loop {
-            self.send();
-            if self.closed && self.sinks.iter().all(|(_, sink)| sink.is_long_poll || sink.is_dropped()) {
-                return;
-            }
-            self.receive(self.deadline().map_or(Wait::Forever, Wait::Until));
+    /// Wakes the answered tasks, waits for work and does it. Returns `false` instead of waiting if the client has ended.
+    pub(crate) fn serve(&mut self, io: &mut dyn Io) -> bool {
+        self.wake();
+        if self.closed && self.sinks.iter().all(|(_, sink)| sink.is_long_poll || sink.is_dropped()) {
+            return false;
         }
+        self.turn(io, self.deadline().map_or(Wait::Forever, Wait::Until));
+        true
     }
 
-    /// Sends new requests to the nodes, and results to the callers.
-    pub(crate) fn send(&mut self) {
-        self.take_commands();
-        if (self.has_dropped || self.core.has_long_polls())
-            && self.now().since(self.cancelled_at) >= CANCEL_EVERY
-        {
-            self.cancel_dropped();
+    pub(crate) fn turn(&mut self, io: &mut dyn Io, wait: Wait) {
+        self.receive(io, wait);
+        self.send(io);
+    }
+
+    /// Sends new requests to the nodes, and stores the results. It wakes no task.
+    pub(crate) fn send(&mut self, io: &mut dyn Io) {
+        let now = io.clock().now;
+        self.take_commands(io);
+        if (self.has_dropped || self.core.has_long_polls()) && now.since(self.cancelled_at) >= CANCEL_EVERY {
+            self.cancel_dropped(now);
         }
-        self.core.flush(self.io.as_mut());
-        self.deliver();
+        self.core.flush(io);
+        self.deliver(now);
     }
 
     /// Receives answers from the nodes, and checks deadlines.
-    pub(crate) fn receive(&mut self, wait: Wait) {
-        self.io.poll(wait, &mut self.completions);
+    pub(crate) fn receive(&mut self, io: &mut dyn Io, wait: Wait) {
+        io.poll(wait, &mut self.completions);
         for completion in self.completions.drain(..) {
             if completion.tag.class == IoClass::Net {
-                self.core.complete(self.io.as_mut(), completion);
+                self.core.complete(io, completion);
             }
         }
-        self.core.tick(self.io.as_mut());
+        self.core.tick(io);
     }
 
-    pub(crate) fn now(&self) -> Monotonic {
-        self.io.clock().now
+    /// Wakes the tasks whose results are stored.
+    pub(crate) fn wake(&mut self) {
+        self.woken.drain(..).for_each(std::task::Waker::wake);
+    }
+
+    pub(crate) fn has_woken(&self) -> bool {
+        !self.woken.is_empty()
+    }
+
+    pub(crate) fn take_woken(&mut self) -> Vec<std::task::Waker> {
+        std::mem::take(&mut self.woken)
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.core.is_busy()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed
     }
 
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
@@ -232,10 +254,10 @@ impl Worker {
         }
     }
 
-    fn take_commands(&mut self) {
+    fn take_commands(&mut self, io: &mut dyn Io) {
         loop {
             match self.inbox.try_recv() {
-                Ok(WorkerCommand::Request(request, responder)) => self.submit(request, responder),
+                Ok(WorkerCommand::Request(request, responder)) => self.submit(io, request, responder),
                 Ok(WorkerCommand::Dropped) => self.has_dropped = true,
                 Ok(WorkerCommand::Cluster(reply)) => drop(reply.send(self.core.cluster())),
                 Ok(WorkerCommand::Routing(reply)) => drop(reply.send(self.core.routing())),
@@ -250,21 +272,21 @@ impl Worker {
     }
 
     /// Submits a request to the core.
-    fn submit(&mut self, request: ClientRequest, responder: Responder) {
+    fn submit(&mut self, io: &mut dyn Io, request: ClientRequest, responder: Responder) {
         let is_long_poll = request.is_long_poll();
-        if is_long_poll && !self.core.has_room_for_long_poll() && self.cancelled_at != self.now() {
-            self.cancel_dropped();
+        if is_long_poll && !self.core.has_room_for_long_poll() && self.cancelled_at != io.clock().now {
+            self.cancel_dropped(io.clock().now);
         }
         let is_read = matches!(request.request, Request::Read(Read::Records { .. } | Read::Query { .. }));
         let key = self.sinks.insert(ResultSink { responder, is_long_poll, is_read });
-        if self.core.submit(self.io.as_mut(), request, key.0).is_err() {
+        if self.core.submit(io, request, key.0).is_err() {
             self.done.push(FinishedRequest { tag: key.0, result: Err(Error::Full) });
         }
     }
 
     /// Cancels the reads and queries whose readers, tails, watches or queues were dropped.
-    fn cancel_dropped(&mut self) {
-        (self.cancelled_at, self.has_dropped) = (self.now(), false);
+    fn cancel_dropped(&mut self, now: Monotonic) {
+        (self.cancelled_at, self.has_dropped) = (now, false);
         let dropped = self.sinks.iter().filter(|(_, sink)| sink.is_dropped());
         let tags: BTreeSet<u64> = dropped.map(|(key, _)| key.0).collect();
         if !tags.is_empty() {
@@ -272,19 +294,18 @@ impl Worker {
         }
     }
 
-    fn deliver(&mut self) {
+    fn deliver(&mut self, at: Monotonic) {
         self.core.drain(&mut self.done);
-        let at = self.io.clock().now;
         for done in self.done.drain(..) {
             let sink = self.sinks.remove(SlabKey(done.tag));
             self.woken.extend(sink.and_then(|sink| sink.responder.finish_at(done.result, at)));
         }
-        self.woken.drain(..).for_each(std::task::Waker::wake);
     }
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
+        self.wake();
         for key in self.sinks.keys() {
             let error = Error::Unknown { why: "the client's thread has ended".into() };
             self.sinks.remove(key).into_iter().for_each(|sink| sink.responder.fail(error.clone()));

@@ -162,6 +162,84 @@ fn one_in_flight_on_each_of_many_connections() {
     });
 }
 
+/// A payload that reports the thread which drops it. That thread has received the answer.
+struct Traced(std::sync::mpsc::Sender<std::thread::ThreadId>);
+
+impl AsRef<[u8]> for Traced {
+    fn as_ref(&self) -> &[u8] {
+        b"traced"
+    }
+}
+
+impl Drop for Traced {
+    fn drop(&mut self) {
+        _ = self.0.send(std::thread::current().id());
+    }
+}
+
+/// Returns a client whose last answer this thread has received itself.
+fn driven_client(server: &Server) -> Client {
+    let day = Duration::from_secs(24 * 3600);
+    let client = Client::connect(ClientOptions::new(vec![server.address]).timeout(day)).unwrap();
+    let (dropped, by) = std::sync::mpsc::channel();
+    let has_driven = (0..10_000).any(|_| {
+        client.partition_by_id(P).append(Bytes::from_owner(Traced(dropped.clone()))).wait().unwrap();
+        by.recv() == Ok(std::thread::current().id())
+    });
+    assert!(has_driven);
+    client
+}
+
+#[test]
+fn a_lone_caller_drives_and_the_thread_serves_a_request_that_it_leaves() {
+    let server = Server::start(BackEnd::Blocking);
+    for _ in 0..20 {
+        let (client, (dropped, answered)) = (driven_client(&server), std::sync::mpsc::channel());
+        let append = client.partition_by_id(P).append(Bytes::from_owner(Traced(dropped)));
+        answered.recv_timeout(crate::waiting::LONG).unwrap();
+        append.wait().unwrap();
+        let last = client.partition_by_id(P).append("last");
+        client.close();
+        last.wait_timeout(Duration::ZERO).unwrap();
+    }
+    server.stop();
+}
+
+#[test]
+fn a_caller_that_drives_keeps_its_time_outs_and_is_woken_by_others() {
+    let server = Server::start(BackEnd::Blocking);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let read = ClientRequest::read(P, .., tidelog_protocol::Level::Local)
+        .at(Target::Address(silent.local_addr().unwrap().into()));
+    let moment = Duration::from_millis(5);
+    for _ in 0..10 {
+        let [one, two, three] = [(); 3].map(|()| driven_client(&server));
+        let late = one.request(read.clone().within(moment)).wait();
+        assert!(matches!(late, Err(Error::Unavailable { .. })), "{late:?}");
+        assert!(two.request(read.clone()).wait_timeout(moment).is_err());
+        // This thread runs the turns of one client while it waits for another.
+        let elsewhere = two.request(read.clone().within(moment));
+        let _unanswered = three.request(read.clone());
+        assert!(matches!(elsewhere.wait(), Err(Error::Unavailable { .. })));
+    }
+    server.stop();
+}
+
+#[test]
+fn callers_that_compete_for_the_turns_lose_no_request() {
+    let server = Server::start(BackEnd::Blocking);
+    let client =
+        Client::connect(ClientOptions::new(vec![server.address]).timeout(crate::waiting::LONG)).unwrap();
+    let append = || drop(client.partition_by_id(P).append("x").wait().unwrap());
+    for _ in 0..200 {
+        std::thread::scope(|scope| {
+            scope.spawn(|| (append(), assert_eq!(client.nodes().len(), 1)));
+            (0..9).for_each(|_| append());
+        });
+    }
+    assert_eq!(server.stop(), 2000);
+}
+
 struct Unpark(std::thread::Thread);
 
 impl Wake for Unpark {

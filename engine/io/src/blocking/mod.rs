@@ -7,6 +7,9 @@
 mod files;
 mod hosted;
 mod sockets;
+mod standby;
+
+pub use standby::Standby;
 
 use crate::capabilities::Capabilities;
 use crate::guest::system;

@@ -20,7 +20,7 @@ const LISTENER: u64 = 1 << 63;
 
 /// The epoll instance.
 pub(super) struct Poller {
-    fd: OwnedFd,
+    pub(super) fd: OwnedFd,
     events: Vec<libc::epoll_event>,
     /// Whether epoll_pwait2 (Linux 5.11) is available, which takes time-outs in nanoseconds.
     precise: bool,

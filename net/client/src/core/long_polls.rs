@@ -15,6 +15,11 @@ impl ClientCore {
         self.long_polls > 0
     }
 
+    /// Whether a caller's request other than a long poll is in flight.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.in_flight() > self.long_polls
+    }
+
     pub(crate) fn has_room_for_long_poll(&self) -> bool {
         self.long_polls < self.options.in_flight_max
     }
