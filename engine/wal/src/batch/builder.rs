@@ -83,6 +83,7 @@ impl GrowingBatch {
         }
     }
 
+    #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.at == 0
     }

@@ -338,6 +338,11 @@ impl SegmentAllocator {
         (self.live, self.tight) = (live, tight);
     }
 
+    /// Whether no job pauses, and [`Self::set_pressure`] has been told these values.
+    pub(crate) fn may_rest(&self, live: usize, tight: bool) -> bool {
+        (self.running || self.job.is_none()) && (self.live, self.tight) == (live, tight)
+    }
+
     /// The number of ready segments at which no further one is created.
     fn wanted(&self) -> usize {
         let waits = self.rolls < ROLLS_PATIENT && !self.tight && self.retry.is_none();

@@ -234,9 +234,14 @@ impl SegmentTable {
         self.removals
     }
 
+    /// Whether too many files are open.
+    pub(crate) const fn has_surplus(&self) -> bool {
+        self.open > FILES_OPEN_MAX
+    }
+
     /// Picks a file to close if too many are open: the least recently used one before `keep`.
     pub(crate) fn surplus(&mut self, keep: Lsn) -> Option<FileId> {
-        if self.open <= FILES_OPEN_MAX {
+        if !self.has_surplus() {
             return None;
         }
         let oldest = self

@@ -91,7 +91,7 @@ impl Wal {
         let core = &mut self.core;
         assert!(header.kind.is_entry(), "only entries are appended");
         let class = class_of(header.kind, shape.payload);
-        core.admit(class)?;
+        core.admit_entries(class)?;
         let plan = core.place(std::iter::once(shape), 1, class)?;
         let log = core.partitions.of(header.partition);
         follows(log, header.position(), header.prev_generation);
@@ -174,7 +174,7 @@ impl Wal {
             .all(|(meta, raw)| class_of(meta.kind, raw.shape.payload) == RecordClass::Control);
         // Entries without payload may use the batch's reserve, within the same bound as all control records.
         let class = if bare { RecordClass::Control } else { class };
-        core.admit(class)?;
+        core.admit_entries(class)?;
         let mut runs = 1;
         for pair in metas.windows(2) {
             runs += usize::from(pair[0].position.generation != pair[1].position.generation);

@@ -24,6 +24,7 @@ impl Hints {
         Hints { partitions: VecDeque::new(), next_at: now.after(HINTS_EVERY) }
     }
 
+    #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.partitions.is_empty()
     }

@@ -6,14 +6,16 @@
 //!
 //! [`Wal`] has the public calls and the order of a turn. Its core (`wal_core`) is the state that all parts
 //! need. Each other mechanism has its own private state and is handed the core: reads (`read`), checkpoints,
-//! summaries, compaction and reclaiming (`background`), scrubbing (`scrub`).
+//! summaries, compaction and reclaiming (`background`), scrubbing (`scrub`). `housekeeping` runs them when they have work.
 
 pub(crate) mod append;
 pub(crate) mod background;
 pub(crate) mod epoch;
 pub(crate) mod hints;
+mod housekeeping;
 pub(crate) mod operations;
 pub(crate) mod read;
+mod rest;
 pub(crate) mod scrub;
 pub(crate) mod slow;
 pub(crate) mod space;
@@ -96,6 +98,7 @@ impl Wal {
 
     /// Submits the growing batch if fewer than `in_flight_max` are in flight. Called
     /// at the end of every turn.
+    #[inline]
     pub fn flush(&mut self, io: &mut dyn Io) {
         self.flush_or_save(io, None);
     }
@@ -103,51 +106,35 @@ impl Wal {
     /// Like [`Self::flush`], and begins a checkpoint if one is due. `save` appends a partition's state, which
     /// [`crate::Replay::checkpoint`] later receives. That state must reflect exactly what this WAL has been given, so
     /// no partition may have steps that it has not submitted.
+    #[inline]
     pub fn flush_saving(&mut self, io: &mut dyn Io, save: &mut dyn FnMut(PartitionId, &mut Vec<u8>)) {
         self.flush_or_save(io, Some(save));
     }
 
+    #[inline]
     fn flush_or_save(&mut self, io: &mut dyn Io, save: Option<&mut SaveCallback<'_>>) {
         self.core.clock = io.clock();
-        if self.core.failed {
-            return;
-        }
+        let now = self.core.clock.now;
         if self.is_ready() {
-            if self.core.clock.now >= self.hints.next_at() {
+            if now >= self.hints.next_at() {
                 self.hints.put(&mut self.core);
             }
             self.submit(io, 0);
         }
-        if self.core.growing.is_empty() {
-            if let Some(save) = save
-                && self.checkpoint_is_due()
-            {
-                self.checkpoints.begin(&mut self.core, save);
+        if self.core.rest.is_over(now) {
+            self.keep_house(io, save);
+        } else if cfg!(debug_assertions) {
+            self.check_rest(io, save);
+        }
+        if !self.core.is_idle() && !self.core.failed {
+            if !self.core.growing.is_empty() {
+                self.core.writes.note_growing(now);
             }
-            // Background work goes to the front of the next batch, because there might never be room after bulk data.
-            self.put_background();
-            if self.may_submit() && !self.core.growing.is_empty() {
-                self.submit(io, 0);
-            }
+            self.core.slow.note_turn(now, io.moment());
         }
-        if !self.core.growing.is_empty() {
-            self.core.writes.note_growing(self.core.clock.now);
-        }
-        if !self.core.is_idle() {
-            self.core.slow.note_turn(io.moment().since(self.core.clock.now));
-        }
-        self.update_fullness();
-        self.summaries.release_spans(&mut self.core);
-        self.checkpoints.verify(&mut self.core, io);
-        self.read_for_compaction(io);
-        self.reclaim_segments();
-        self.core.close_cold(io);
-        self.make_segments(io);
-        self.read_for_scrubber(io);
-        self.scrubber.write_headers(&mut self.core, io);
-        self.read_for_summary(io);
     }
 
+    #[inline]
     fn may_submit(&self) -> bool {
         self.core.writes.len() < self.core.options.in_flight_max
     }
@@ -188,16 +175,19 @@ impl Wal {
 
     /// The time since which the oldest record that is not durable has waited. This reveals a disk that stalls without
     /// an error, or is so slow that a batch grows for long while the previous one is written.
+    #[inline]
     pub fn writing_since(&self) -> Option<Monotonic> {
         self.core.writes.waits_since()
     }
 
     /// Whether [`Self::flush`] would submit a batch.
+    #[inline]
     pub fn is_ready(&self) -> bool {
-        !self.core.failed && !self.core.growing.is_empty() && self.may_submit()
+        !self.core.growing.is_empty() && self.may_submit() && !self.core.failed
     }
 
     /// Bytes of records that the next batch holds so far.
+    #[inline]
     pub fn growing_bytes(&self) -> usize {
         self.core.growing.bytes()
     }
@@ -302,13 +292,24 @@ impl Wal {
     }
 
     /// Runs the timers for sync markers, hints and retries.
+    #[inline]
     pub fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<WalEvent>) {
         self.core.clock = io.clock();
+        if self.needs_attention() || self.marker_is_due() {
+            self.run_timers(io, events);
+        }
+    }
+
+    /// Whether housekeeping does not rest, or events wait.
+    #[inline]
+    fn needs_attention(&self) -> bool {
+        self.core.rest.is_over(self.core.clock.now) || !self.core.events.is_empty()
+    }
+
+    #[cold]
+    fn run_timers(&mut self, io: &mut dyn Io, events: &mut Vec<WalEvent>) {
         if !self.core.failed {
-            let now = self.core.clock.now;
-            // Between two batches of a busy WAL, hints wait for the next batch.
-            let unwritten = !self.proven || !self.hints.is_empty() && now >= self.hints.next_at();
-            if self.core.is_idle() && unwritten && now >= self.marker_at {
+            if self.marker_is_due() {
                 self.write_marker(io);
             }
             self.update_fullness();
@@ -318,31 +319,33 @@ impl Wal {
         events.append(&mut self.core.events);
     }
 
+    /// The time of the next sync marker. Between two batches of a busy WAL, hints wait for the next batch.
+    #[inline]
+    fn marker_deadline(&self) -> Option<Monotonic> {
+        match () {
+            () if !self.core.is_idle() => None,
+            () if !self.proven => Some(self.marker_at),
+            () => (!self.hints.is_empty()).then(|| self.hints.next_at().max(self.marker_at)),
+        }
+    }
+
+    #[inline]
+    fn marker_is_due(&self) -> bool {
+        self.marker_deadline().is_some_and(|at| self.core.clock.now >= at)
+    }
+
     /// The time at which [`Self::tick`] should be called next.
+    #[inline]
     pub fn deadline(&self) -> Option<Monotonic> {
-        let (core, now) = (&self.core, self.core.clock.now);
-        if !core.events.is_empty() {
-            return Some(now);
+        if self.needs_attention() {
+            return self.find_deadline();
         }
-        if core.failed {
-            return None;
-        }
-        let idle = core.is_idle();
-        if idle && self.has_background() {
-            return Some(now);
-        }
-        let moves = if idle { self.compaction.next_at(core) } else { None };
-        let marker = (idle && !self.proven).then_some(self.marker_at);
-        let hints = (idle && !self.hints.is_empty()).then_some(self.hints.next_at().max(self.marker_at));
-        let scrub = self.scrubber.next_at(core, self.reader.is_busy());
-        Monotonic::earliest([
-            marker,
-            hints,
-            moves,
-            core.segments.retry_at(),
-            scrub,
-            core.space.refusal_deadline(now),
-        ])
+        let deadline = match self.core.is_idle() {
+            true => Monotonic::earliest([self.marker_deadline(), self.core.rest.idle_deadline]),
+            false => self.core.rest.busy_deadline,
+        };
+        debug_assert_eq!(deadline, self.find_deadline(), "a rest keeps the deadline");
+        deadline
     }
 
     /// Whether a failed WAL has nothing in flight that [`Self::close`] would wait for. A shard polls this, so that it
@@ -385,7 +388,7 @@ impl Wal {
                 break;
             }
         }
-        self.core.failed = true; // nothing more is reported
+        self.core.stop();
         // Writes are waited for, but reads only briefly, because their results are no longer needed. A read's buffer
         // belongs to the ring until it ends, and no later epoch reuses its token.
         let reads_until = io.clock().now.after(READS_WAIT_MAX);
@@ -577,7 +580,7 @@ impl Wal {
         } else {
             tracing::error!(%error, "the WAL has failed");
         }
-        self.core.failed = true;
+        self.core.stop();
         self.core.writes.clear();
         self.core.events.push(WalEvent::Failed { error });
     }

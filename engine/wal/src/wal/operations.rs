@@ -79,6 +79,10 @@ impl Operations {
         self.pending.remove(&tag)
     }
 
+    pub(super) const fn next_token(&self) -> u64 {
+        self.next
+    }
+
     pub(super) fn has(&self, tag: u64) -> bool {
         self.pending.contains_key(&tag)
     }

@@ -9,11 +9,11 @@ use core::time::Duration;
 use tidelog_types::Monotonic;
 
 /// A slow batch takes more than this many times the usual time.
-const TIMES_USUAL: u32 = 3;
-/// A slow batch also loses at least this time.
-const LOST_MIN: Duration = Duration::from_micros(500);
+const TIMES_USUAL: u64 = 3;
+/// A slow batch also loses at least this many nanoseconds.
+const LOST_MIN: u64 = 500_000;
 /// One batch makes up one part in this many of the usual time.
-const USUAL_PART: u32 = 16;
+const USUAL_PART: u64 = 16;
 
 /// The likely cause of a slow batch. If several are present, the first one counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,18 +80,18 @@ pub struct SlowBatchStats {
     pub lost: Duration,
 }
 
-/// Times the batches, and counts the slow ones.
+/// Times the batches, and counts the slow ones. Durations are in nanoseconds.
 #[derive(Debug, Default)]
 pub(super) struct SlowBatches {
     /// The moving mean of the batches' times, or `None` before the first batch.
-    usual: Option<Duration>,
+    usual: Option<u64>,
     /// The end of the last batch.
     ended: Monotonic,
     /// The causes that were present since then, and during that batch, as sets of bits.
     present: u16,
     before: u16,
     /// The longest turn since then.
-    longest_turn: Duration,
+    longest_turn: u64,
     /// Whether that batch left no room for the next one.
     lacks_segment: bool,
     counts: [SlowBatchStats; SlowCause::ALL.len()],
@@ -104,8 +104,9 @@ impl SlowBatches {
     }
 
     /// Notes the time from the start of a turn to its flush.
-    pub(super) fn note_turn(&mut self, took: Duration) {
-        self.longest_turn = self.longest_turn.max(took);
+    #[inline]
+    pub(super) fn note_turn(&mut self, start: Monotonic, flush: Monotonic) {
+        self.longest_turn = self.longest_turn.max(flush.0.saturating_sub(start.0));
     }
 
     /// Notes that the batch which just ended left no room for the next one. Refused records wait from now on.
@@ -115,22 +116,24 @@ impl SlowBatches {
 
     /// Ends a batch that got its first record at `begun`.
     pub(super) fn end(&mut self, begun: Monotonic, now: Monotonic) {
-        let took = now.since(if self.lacks_segment { self.ended } else { begun.max(self.ended) });
+        let since = if self.lacks_segment { self.ended } else { begun.max(self.ended) };
+        let took = now.0.saturating_sub(since.0);
         let usual = self.usual.unwrap_or(took);
         let lost = took.saturating_sub(usual);
         if lost >= LOST_MIN && took > usual * TIMES_USUAL {
             let count = &mut self.counts[self.cause(lost) as usize];
             count.batches += 1;
-            count.lost += lost;
+            count.lost += Duration::from_nanos(lost);
         }
         // A stall must not hide the slow batches after it.
         let counted = took.min((usual * TIMES_USUAL).max(LOST_MIN));
         self.usual = Some((usual * (USUAL_PART - 1) + counted) / USUAL_PART);
         self.before = std::mem::take(&mut self.present);
-        (self.ended, self.longest_turn, self.lacks_segment) = (now, Duration::ZERO, false);
+        (self.ended, self.longest_turn, self.lacks_segment) = (now, 0, false);
     }
 
-    fn cause(&self, lost: Duration) -> SlowCause {
+    #[cold]
+    fn cause(&self, lost: u64) -> SlowCause {
         let is_present = |cause: &SlowCause| match cause {
             SlowCause::NoSegment => self.lacks_segment,
             SlowCause::LongTurn => self.longest_turn * 2 >= lost,
@@ -194,7 +197,7 @@ mod tests {
             slow.note(SlowCause::ZeroFill);
             slow.note_no_segment();
             batch(slow, 30, 1);
-            slow.note_turn(MS * 5);
+            slow.note_turn(slow.ended, slow.ended.after(MS * 5));
             batch(slow, 0, 11);
         });
         assert_eq!(found, [("no_segment", 1, 30), ("long_turn", 1, 9)]);

@@ -52,6 +52,11 @@ impl SpaceLevel {
         !std::mem::replace(&mut self.no_space, true)
     }
 
+    /// Whether neither time nor batches can change the disk's fullness.
+    pub(super) const fn may_rest(&self) -> bool {
+        !self.full && !self.no_space
+    }
+
     /// Deducts the bytes of new spares from the free space, until the next report.
     pub(super) fn deduct(&mut self, bytes: u64) {
         if let Some(space) = &mut self.reported {
@@ -130,12 +135,14 @@ impl Wal {
     /// Records the file system's space. The caller queries it every few seconds.
     pub fn note_space(&mut self, space: Space) {
         self.core.space.reported = Some(space);
+        self.core.rest.end();
     }
 
     /// Refuses entries before `until`, because a batch found no space before this opening. Otherwise the WAL would fail
     /// and reopen again at once.
     pub fn refuse_entries_until(&mut self, until: Monotonic) {
         self.core.space.doubted_until = until;
+        self.core.rest.end();
         self.update_fullness();
     }
 

@@ -6,6 +6,7 @@
 //! the core does not know them.
 
 use super::operations::{Operations, PendingOp};
+use super::rest::Rest;
 use super::slow::SlowBatches;
 use super::space::SpaceLevel;
 use super::writes::BatchWrites;
@@ -55,6 +56,7 @@ pub(crate) struct WalCore {
     pub(super) operations: Operations,
     pub(super) space: SpaceLevel,
     pub(super) turns: BatchArbiter,
+    pub(super) rest: Rest,
     /// Whether a write or a sync failed. Nothing is reported after that.
     pub(super) failed: bool,
     /// The time of the last check that the active segment exists, or `None` while one is in flight.
@@ -77,6 +79,11 @@ impl BatchArbiter {
     /// Whether background work may begin the batch that is empty now.
     pub(super) fn may_begin(&mut self) -> bool {
         !std::mem::take(&mut self.crowded)
+    }
+
+    /// Whether nothing is left to arbitrate.
+    pub(super) const fn may_rest(&self) -> bool {
+        !self.background && !self.crowded
     }
 
     /// Records whether the growing batch begins with background work.
@@ -115,6 +122,7 @@ impl WalCore {
             operations: Operations::new(epoch),
             space: SpaceLevel::default(),
             turns: BatchArbiter::default(),
+            rest: Rest::default(),
             failed: false,
             checked_at: Some(clock.now),
             events: Vec::new(),
@@ -125,7 +133,14 @@ impl WalCore {
         core
     }
 
+    /// Ends the service. Nothing more is reported.
+    pub(super) const fn stop(&mut self) {
+        self.failed = true;
+        self.rest.end();
+    }
+
     /// Whether nothing waits for the disk.
+    #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.growing.is_empty() && self.writes.is_empty()
     }
@@ -136,14 +151,23 @@ impl WalCore {
         io.submit(tag, op);
     }
 
-    /// Notes an operation that begins or ends, because it may delay a batch.
+    /// Notes an operation that begins or ends, because it may delay a batch, or make work for housekeeping.
     pub(super) fn note_work(&mut self, pending: &PendingOp) {
+        if !matches!(pending, PendingOp::Batch(_)) {
+            self.rest.end();
+        }
         if let Some(cause) = pending.cause(self.segments.is_filling()) {
             self.slow.note(cause);
         }
     }
 
-    pub(super) fn admit(&self, class: RecordClass) -> Result<(), Busy> {
+    /// Admits records other than new entries. They may make work for housekeeping.
+    pub(super) fn admit(&mut self, class: RecordClass) -> Result<(), Busy> {
+        self.rest.end();
+        self.admit_entries(class)
+    }
+
+    pub(super) fn admit_entries(&self, class: RecordClass) -> Result<(), Busy> {
         match class {
             _ if self.failed => Err(Busy { why: BusyWhy::Failed, room: 0 }),
             RecordClass::Bulk if self.is_full() => Err(Busy { why: BusyWhy::Space, room: 0 }),
@@ -237,6 +261,7 @@ impl WalCore {
 
     /// Moves on to the next segment, if it is ready.
     pub(super) fn roll(&mut self) -> bool {
+        self.rest.end();
         let Some(next) = self.segments.roll() else { return false };
         self.growing.place_at(next.header.start(), 0);
         self.activate(next);
@@ -275,6 +300,7 @@ impl WalCore {
         let mut frozen = self.growing.freeze(&identity, self.link, flags);
         self.turns.begun(false);
         self.link = frozen.link;
+        self.rest.note_batch(frozen.end());
         self.files.set_written(frozen.end());
         self.stats.batches += 1;
         self.stats.records += u64::from(frozen.records);

@@ -30,10 +30,12 @@ pub(super) struct BatchWrites {
 }
 
 impl BatchWrites {
+    #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.in_flight.is_empty()
     }
 
+    #[inline]
     pub(super) fn len(&self) -> usize {
         self.in_flight.len()
     }
@@ -43,11 +45,13 @@ impl BatchWrites {
     }
 
     /// The time since which the oldest record that is not durable has waited.
+    #[inline]
     pub(super) fn waits_since(&self) -> Option<Monotonic> {
         self.in_flight.front().map(|write| write.begun).or(self.growing_since)
     }
 
     /// Notes that the growing batch is not empty.
+    #[inline]
     pub(super) fn note_growing(&mut self, now: Monotonic) {
         self.growing_since.get_or_insert(now);
     }

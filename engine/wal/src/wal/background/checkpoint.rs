@@ -149,14 +149,20 @@ impl Checkpoints {
         if self.saving.is_some() || core.failed || !core.growing.is_empty() {
             return false;
         }
-        if self.releases(core) {
-            return true;
-        }
-        if core.is_full() {
-            return false;
-        }
+        core.growing.lsn >= self.due_from(core) || !core.is_full() && wanted()
+    }
+
+    /// Whether no checkpoint is under way.
+    pub(crate) const fn may_rest(&self) -> bool {
+        self.saving.is_none()
+    }
+
+    /// The end of the WAL from which a checkpoint is due, unless something else changes.
+    pub(crate) fn due_from(&self, core: &WalCore) -> Lsn {
         let every = core.options.checkpoint_every.max(self.bytes() * CHECKPOINT_SHARE);
-        wanted() || (self.is_findable() && core.growing.lsn.0 - self.unsaved_from.0 >= every)
+        let is_periodic = !core.is_full() && self.is_findable();
+        let periodic = Lsn(if is_periodic { self.unsaved_from.0.saturating_add(every) } else { u64::MAX });
+        self.releases_from(core).map_or(periodic, |from| from.min(periodic))
     }
 
     /// Whether the active segment's first batch names the newest checkpoint. An opening looks there first, so that
@@ -165,24 +171,22 @@ impl Checkpoints {
         self.newest.is_none_or(|k| k.batch == self.segment_names)
     }
 
-    /// Whether a checkpoint would free a segment and is worth writing for that. On a full disk it always is. Otherwise
-    /// the WAL must have grown by a segment since the last checkpoint, or by less if space is short.
-    fn releases(&self, core: &WalCore) -> bool {
-        if !self.holds_segment(core) || self.saved_at >= core.growing.lsn {
-            return false;
+    /// The end of the WAL from which a checkpoint is worth writing to free a segment. On a full disk any growth since the
+    /// last checkpoint is enough. Otherwise the WAL must have grown by a segment, or by less if space is short.
+    fn releases_from(&self, core: &WalCore) -> Option<Lsn> {
+        if !self.holds_segment(core) {
+            return None;
         }
         if core.is_full() {
-            return true;
+            return Some(self.saved_at.plus(1));
         }
         let segment = core.options.segment_bytes;
         let (step, share) = match core.is_tight() {
             true => (segment / TIGHT_PART, CHECKPOINT_SHARE),
             false => (segment, RELEASE_SHARE),
         };
-        self.is_findable()
-            && core.options.steady
-            && core.growing.lsn.0 - self.saved_at.0 >= step
-            && core.growing.lsn.0 - self.unsaved_from.0 >= self.bytes() * share
+        let from = self.saved_at.plus(step).max(self.unsaved_from.plus(self.bytes() * share));
+        (self.is_findable() && core.options.steady).then_some(from)
     }
 
     /// Whether a segment would be reclaimed if there were a checkpoint after it.

@@ -122,6 +122,16 @@ impl Compaction {
         self.cold_before = self.cold_before.max(base);
     }
 
+    /// Whether no segment is being measured or emptied.
+    pub(crate) const fn may_rest(&self) -> bool {
+        self.work.is_none() && self.round.is_none()
+    }
+
+    /// The time from which a turn checks the segments. No turn is started for that.
+    pub(crate) fn check_at(&self, core: &WalCore) -> Option<Monotonic> {
+        self.survey.due_at(core)
+    }
+
     fn is_burst(&self) -> bool {
         self.round.as_ref().is_some_and(|round| round.burst)
     }

@@ -29,8 +29,12 @@ fn are_named(core: &WalCore, checkpoints: &Checkpoints) -> bool {
 
 /// Whether a segment would be reclaimed if a batch named the checkpoints that are kept.
 pub(crate) fn waits_for_names(core: &WalCore, checkpoints: &Checkpoints) -> bool {
-    let waits = core.unused_segments().next().is_some_and(|(_, file)| file.end < checkpoints.replay_start());
-    waits && !checkpoints.are_named()
+    has_candidate(core, checkpoints) && !checkpoints.are_named()
+}
+
+/// Whether an unused segment lies before the position at which an opening begins.
+pub(crate) fn has_candidate(core: &WalCore, checkpoints: &Checkpoints) -> bool {
+    core.unused_segments().next().is_some_and(|(_, file)| file.end < checkpoints.replay_start())
 }
 
 /// Reclaims as many segments as allowed. Returns the base of the newest one.

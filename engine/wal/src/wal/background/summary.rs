@@ -106,6 +106,12 @@ impl Summaries {
         self.is_releasing() || (more && !core.is_full() && core.has_background_room(RecordClass::Bulk))
     }
 
+    /// Whether no summary is under way or wanted.
+    pub(crate) fn may_rest(&self, files: &SegmentTable) -> bool {
+        let is_busy = self.collecting.is_some() || self.is_writing() || self.is_releasing();
+        !is_busy && self.damaged.is_empty() && files.resident().len() <= RESIDENT_SEGMENTS
+    }
+
     pub(crate) const fn is_releasing(&self) -> bool {
         self.releasing.is_some()
     }

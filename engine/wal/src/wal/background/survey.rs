@@ -57,15 +57,24 @@ fn measurable(core: &WalCore) -> impl DoubleEndedIterator<Item = (Lsn, &SegmentF
     core.files.iter().filter(move |(_, file)| ready(file))
 }
 
+/// Whether the WAL is over its budget, or space is short.
+fn is_over(core: &WalCore) -> bool {
+    core.is_tight() || core.files.bytes() > core.options.log_bytes_target
+}
+
+const fn changes(core: &WalCore) -> (u64, u64) {
+    (core.stats.summaries, core.stats.reclaimed)
+}
+
 impl SegmentSurvey {
     /// The next step, if a check is under way or due.
     pub(super) fn next(&mut self, core: &WalCore) -> Option<SurveyStep> {
+        self.due_at(core).filter(|at| core.clock.now >= *at)?;
         if self.left.is_none() {
-            let over = core.is_tight() || core.files.bytes() > core.options.log_bytes_target;
-            if !self.begin(core, over) {
-                return None;
-            }
-            if over && let Some(base) = self.next_asked(core) {
+            self.begin(core);
+            if is_over(core)
+                && let Some(base) = self.next_asked(core)
+            {
                 return Some(SurveyStep::Ask(base));
             }
         }
@@ -77,21 +86,33 @@ impl SegmentSurvey {
         Some(SurveyStep::Measure(base))
     }
 
-    /// Begins a check if one is due. `over` says that the WAL is over its budget or space is short.
-    fn begin(&mut self, core: &WalCore, over: bool) -> bool {
-        if !(over || core.options.steady && core.files.len() >= LOOKED_AT_MIN) {
-            return false;
+    /// The time from which [`Self::next`] has a step.
+    pub(super) fn due_at(&self, core: &WalCore) -> Option<Monotonic> {
+        match () {
+            () if self.left.is_some() => Some(core.clock.now),
+            () if !(is_over(core) || core.options.steady && core.files.len() >= LOOKED_AT_MIN) => None,
+            () if changes(core) != self.changes => Some(core.clock.now),
+            () => self.full_check_at(core),
         }
+    }
+
+    /// The time from which a check with all its measurements is due.
+    fn full_check_at(&self, core: &WalCore) -> Option<Monotonic> {
+        if core.active.base() != self.looked.0 {
+            return Some(core.clock.now);
+        }
+        (is_over(core) || core.files.released_holds() != self.looked.1).then_some(self.look_again)
+    }
+
+    /// Begins the check that is due.
+    fn begin(&mut self, core: &WalCore) {
         let (now, looked) = (core.clock.now, (core.active.base(), core.files.released_holds()));
-        let changes = (core.stats.summaries, core.stats.reclaimed);
-        let retries = over || looked.1 != self.looked.1;
-        if looked.0 != self.looked.0 || retries && now >= self.look_again {
+        if self.full_check_at(core).is_some_and(|at| now >= at) {
             (self.left, self.looked, self.look_again) = (Some(MEASUREMENTS), looked, now.after(AGAIN));
-        } else if changes != self.changes {
+        } else {
             self.left = Some(1);
         }
-        self.changes = changes;
-        self.left.is_some()
+        self.changes = changes(core);
     }
 
     /// Lets the check go on, because a measurement or a round has changed something.

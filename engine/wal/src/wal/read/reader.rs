@@ -224,6 +224,7 @@ impl Wal {
 
     /// Plans the next step of a read from the current index.
     pub(crate) fn plan_read(&mut self, io: &mut dyn Io, mut job: ReadJob) {
+        self.core.rest.end();
         job.shared = false;
         let Some(log) = self.core.partitions.get(job.partition) else {
             return self.answer(&job, Err(ReadError::NotHere { first: job.first, last: Position::ZERO }));

@@ -40,6 +40,12 @@ pub(crate) struct HeaderRepairs {
     writing: Option<(Lsn, Option<FileId>)>,
 }
 
+impl HeaderRepairs {
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+}
+
 impl Scrubber {
     /// Queues the repair of header copy `copy` of the segment at `base`. `page` is the good copy.
     pub(super) fn note_damaged_header(&mut self, base: Lsn, copy: usize, header: SegmentHeader, page: Bytes) {

@@ -152,7 +152,7 @@ impl Wal {
     /// Begins the next read of the scrubber, if one is due.
     pub(crate) fn read_for_scrubber(&mut self, io: &mut dyn Io) {
         for _ in 0..STEPS_MAX {
-            let next = self.scrubber.next_at(&self.core, self.reader.is_busy());
+            let next = self.scrubber.next_at(&self.core, self.core.is_idle(), self.reader.is_busy());
             if next.is_none_or(|at| self.core.clock.now < at) {
                 return;
             }
@@ -181,13 +181,20 @@ impl Scrubber {
         self.stats.rewritten += 1;
     }
 
-    /// The time of the scrubber's next step. `crowded` says that so many reads are in progress that one must end first.
-    pub(crate) fn next_at(&self, core: &WalCore, crowded: bool) -> Option<Monotonic> {
+    /// Whether no finding waits for a write or a checkpoint.
+    pub(crate) fn may_rest(&self, checkpoints: &Checkpoints) -> bool {
+        let is_written = self.readable.is_empty() && self.restate.is_empty() && self.headers.is_empty();
+        is_written && self.behind <= checkpoints.replay_start() && !checkpoints.gave_up()
+    }
+
+    /// The time of the scrubber's next step in a WAL that is `idle` or not. `crowded` says that so many reads are in
+    /// progress that one must end first.
+    pub(crate) fn next_at(&self, core: &WalCore, idle: bool, crowded: bool) -> Option<Monotonic> {
         let waits_for_room = !self.readable.is_empty();
         if core.options.scrub_rate == 0 || core.failed || self.reading || waits_for_room || crowded {
             return None;
         }
-        Some(if core.is_idle() { self.next_at } else { self.next_at.after(PATIENCE) })
+        Some(if idle { self.next_at } else { self.next_at.after(PATIENCE) })
     }
 
     /// Advances by one step, and returns the read that it needs.

@@ -1,0 +1,111 @@
+//! Housekeeping: all work of a turn that no append waits for.
+//!
+//! A pass runs after the submission of the turn's batch. If it leaves no work under way, it begins a [`Rest`]. Builds
+//! with debug assertions run the skipped passes too, and assert that they do nothing.
+
+use super::background::reclaim;
+use super::rest::Rest;
+use super::{SaveCallback, Wal};
+use tidelog_io::Io;
+use tidelog_types::Monotonic;
+
+impl Wal {
+    /// Runs a pass, unless the WAL has failed.
+    #[cold]
+    pub(super) fn keep_house(&mut self, io: &mut dyn Io, save: Option<&mut SaveCallback<'_>>) {
+        if self.core.failed {
+            return;
+        }
+        if self.core.growing.is_empty() {
+            if let Some(save) = save
+                && self.checkpoint_is_due()
+            {
+                self.checkpoints.begin(&mut self.core, save);
+            }
+            // Background work goes to the front of the next batch, because there might never be room after bulk data.
+            self.put_background();
+            if self.may_submit() && !self.core.growing.is_empty() {
+                self.submit(io, 0);
+            }
+        }
+        self.update_fullness();
+        self.summaries.release_spans(&mut self.core);
+        self.checkpoints.verify(&mut self.core, io);
+        self.read_for_compaction(io);
+        self.reclaim_segments();
+        self.core.close_cold(io);
+        self.make_segments(io);
+        self.read_for_scrubber(io);
+        self.scrubber.write_headers(&mut self.core, io);
+        self.read_for_summary(io);
+        self.core.rest = if self.may_rest() { self.next_rest() } else { Rest::default() };
+    }
+
+    /// Whether no work waits for the next turn, or for a batch.
+    fn may_rest(&self) -> bool {
+        let core = &self.core;
+        self.compaction.may_rest()
+            && self.checkpoints.may_rest()
+            && self.summaries.may_rest(&core.files)
+            && self.scrubber.may_rest(&self.checkpoints)
+            && core.segments.may_rest(core.files.len(), core.is_tight())
+            && core.space.may_rest()
+            && core.turns.may_rest()
+            && !core.files.has_surplus()
+            && !reclaim::has_candidate(core, &self.checkpoints)
+    }
+
+    fn next_rest(&self) -> Rest {
+        let (core, lsn) = (&self.core, self.core.growing.lsn);
+        let (idle_deadline, busy_deadline) = (self.timers(true), self.timers(false));
+        let until = Monotonic::earliest([idle_deadline, self.compaction.check_at(core)]);
+        let mut until_lsn = self.checkpoints.due_from(core);
+        if lsn == core.active.header.start() {
+            // A checkpoint may wait for the first batch of a segment.
+            until_lsn = until_lsn.min(lsn.plus(1));
+        }
+        let mut rest =
+            Rest { until: until.unwrap_or(Monotonic(u64::MAX)), until_lsn, idle_deadline, busy_deadline };
+        rest.note_batch(lsn);
+        rest
+    }
+
+    /// The earliest timer of housekeeping, for a WAL that is `idle` or not.
+    fn timers(&self, idle: bool) -> Option<Monotonic> {
+        let core = &self.core;
+        Monotonic::earliest([
+            self.compaction.next_at(core).filter(|_| idle),
+            core.segments.retry_at(),
+            self.scrubber.next_at(core, idle, self.reader.is_busy()),
+            core.space.refusal_deadline(core.clock.now),
+        ])
+    }
+
+    /// Computes [`Self::deadline`] without the help of a rest.
+    #[cold]
+    pub(super) fn find_deadline(&self) -> Option<Monotonic> {
+        let (core, idle) = (&self.core, self.core.is_idle());
+        if !core.events.is_empty() {
+            return Some(core.clock.now);
+        }
+        if core.failed {
+            return None;
+        }
+        if idle && self.has_background() {
+            return Some(core.clock.now);
+        }
+        Monotonic::earliest([self.marker_deadline(), self.timers(idle)])
+    }
+
+    /// Runs a pass during a rest, and asserts that it does nothing.
+    pub(super) fn check_rest(&mut self, io: &mut dyn Io, save: Option<&mut SaveCallback<'_>>) {
+        let effects = |wal: &Wal| {
+            let core = &wal.core;
+            (core.rest, core.operations.next_token(), core.events.len(), core.growing.bytes(), core.stats)
+        };
+        let before = effects(self);
+        assert!(self.may_rest(), "new work ends the rest of housekeeping");
+        self.keep_house(io, save);
+        assert_eq!(effects(self), before, "skipped housekeeping has nothing to do");
+    }
+}
