@@ -1,13 +1,31 @@
 //! The checksum of records and frames: CRC-32C, computed in the fastest way that the processor offers.
 //!
-//! The crate `crc32c` computes the same function, and can continue a checksum. A test compares the two implementations
-//! for arbitrary bytes.
+//! Two crates compute it. On x86 without 512-bit carry-less multiplication, `crc-fast` derives constants in each call for
+//! more than 256 bytes. `crc32c` has tables for them, and is faster there up to a page. It can also continue a checksum.
+
+/// The lengths at which the constants of `crc-fast` cost more than its loop saves.
+const MIDDLE_BYTES: core::ops::Range<usize> = 257..4096;
+
+/// Four bytes that leave the checksum in its initial state. With them in place of a leading checksum field, a header is
+/// summed in whole, aligned words.
+pub(crate) const NEUTRAL: [u8; 4] = [0xab, 0x9b, 0xe0, 0x9b];
 
 /// The CRC-32C of these bytes.
 #[must_use]
 #[inline]
 pub fn checksum(bytes: &[u8]) -> u32 {
-    crc_fast::crc32_iscsi(bytes)
+    if MIDDLE_BYTES.contains(&bytes.len()) && derives_constants() {
+        crc32c::crc32c(bytes)
+    } else {
+        crc_fast::crc32_iscsi(bytes)
+    }
+}
+
+fn derives_constants() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    return !(is_x86_feature_detected!("avx512vl") && is_x86_feature_detected!("vpclmulqdq"));
+    #[cfg(not(target_arch = "x86_64"))]
+    false
 }
 
 #[cfg(test)]
@@ -22,6 +40,7 @@ mod tests {
             (0..24_653u64).map(|i| (i.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8).collect();
         for length in (0..2200).chain((2200..bytes.len()).step_by(13)).chain([bytes.len()]) {
             assert_eq!(checksum(&bytes[..length]), crc32c::crc32c(&bytes[..length]), "{length} bytes");
+            assert_eq!(checksum(&bytes[..length]), crc_fast::crc32_iscsi(&bytes[..length]), "{length} bytes");
         }
     }
 
@@ -33,6 +52,8 @@ mod tests {
         ) {
             let payload = bytes.get(start..).unwrap_or_default();
             prop_assert_eq!(checksum(payload), crc32c::crc32c(payload));
+            prop_assert_eq!(checksum(payload), crc_fast::crc32_iscsi(payload));
+            prop_assert_eq!(checksum(payload), checksum(&[&NEUTRAL, payload].concat()));
         }
     }
 }

@@ -11,6 +11,7 @@
 //! are zero. The payload is valid if and only if its own CRC-32C fits, which is the one that the client
 //! computed.
 
+use crate::checksum::NEUTRAL;
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use crate::{
     BatchHead, Fence, Generation, Import, Index, LogSettings, NodeId, Offset, Offsets, PackedName,
@@ -107,6 +108,7 @@ pub enum RecordKind {
 
 impl RecordKind {
     /// The kind of a code; none if this version does not know it.
+    #[inline]
     pub const fn from_code(code: u8) -> Option<RecordKind> {
         use RecordKind as K;
         Some(match code {
@@ -455,25 +457,91 @@ impl EntryMeta {
 
 /// Bytes that a record takes in a batch or a message: header, extension, payload, zeros. The first entry of a
 /// generation is always `extended`.
+#[inline]
 pub const fn record_bytes(payload_len: usize, extended: bool) -> usize {
     let head = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
-    (head + payload_len).next_multiple_of(RECORD_ALIGN)
+    (head + payload_len + (RECORD_ALIGN - 1)) / RECORD_ALIGN * RECORD_ALIGN
 }
 
+#[inline]
 fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
     out[at..at + bytes.len()].copy_from_slice(bytes);
 }
 
+#[inline]
 fn u32_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u32 {
     let mut b = [0; 4];
     b.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(b)
 }
 
+#[inline]
 fn u64_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u64 {
     let mut b = [0; 8];
     b.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(b)
+}
+
+/// The first eight bytes of a header while its checksum is computed.
+#[inline]
+fn neutral_word(payload_crc: u32) -> [u8; 8] {
+    (u64::from(payload_crc) << 32 | u64::from(u32::from_le_bytes(NEUTRAL))).to_le_bytes()
+}
+
+/// The checksum of `head[4..]`, which begins with `payload_crc`.
+#[inline(always)]
+fn head_checksum<const N: usize>(head: &[u8; N], payload_crc: u32) -> u32 {
+    #[repr(align(8))]
+    struct Aligned<T>(T);
+    let mut copy = Aligned(*head);
+    put(&mut copy.0, 0, &neutral_word(payload_crc));
+    crate::checksum(&copy.0)
+}
+
+/// The encoded header of a record that this process has encoded or verified. Its fields are read without a check.
+#[derive(Clone, Copy, Debug)]
+pub struct TrustedHeader<'a> {
+    header: &'a [u8; HEADER_BYTES],
+    rest: &'a [u8],
+}
+
+impl<'a> TrustedHeader<'a> {
+    /// The header at the start of `bytes`, or `None` if they are too short.
+    #[inline]
+    pub fn at(bytes: &'a [u8]) -> Option<TrustedHeader<'a>> {
+        bytes.split_first_chunk().map(|(header, rest)| TrustedHeader { header, rest })
+    }
+
+    /// Whether the record is the entry of `partition` at `position`.
+    #[inline]
+    pub fn is_entry_at(self, partition: PartitionId, position: Position) -> bool {
+        u64_at(self.header, 16) == partition.0
+            && u64_at(self.header, 24) == position.index.0
+            && u64_at(self.header, 32) == position.generation.0
+            && self.header[12] < RecordKind::HardState.code()
+    }
+
+    /// The range of the payload within the record.
+    #[inline]
+    pub fn payload(self) -> core::ops::Range<usize> {
+        let head = record_bytes(0, self.header[14] != 0);
+        head..head + u32_at(self.header, 8) as usize
+    }
+
+    /// Bytes of the whole record, padding included.
+    #[inline]
+    pub fn record_bytes(self) -> usize {
+        record_bytes(u32_at(self.header, 8) as usize, self.header[14] != 0)
+    }
+
+    /// The generation of the entry before this entry, or `None` if the extension is missing.
+    #[inline]
+    pub fn prev_generation(self) -> Option<Generation> {
+        Some(Generation(match self.header[14] & FLAG_PREVIOUS {
+            0 => u64_at(self.header, 32),
+            _ => u64_at(self.rest.first_chunk()?, 56),
+        }))
+    }
 }
 
 impl RecordHeader {
@@ -525,17 +593,20 @@ impl RecordHeader {
         if kind.is_entry() { generation } else { Generation::ZERO }
     }
 
+    #[inline]
     const fn flags(&self) -> u8 {
         let differs = self.prev_generation.0 != Self::usual_previous(self.kind, self.generation).0;
         (if self.extension.is_some() { FLAG_EXTENDED } else { 0 }) | if differs { FLAG_PREVIOUS } else { 0 }
     }
 
     /// Length of header and extension.
+    #[inline]
     pub const fn head_bytes(&self) -> usize {
         if self.flags() != 0 { 2 * HEADER_BYTES } else { HEADER_BYTES }
     }
 
     /// Bytes of the whole record, padding included.
+    #[inline]
     pub const fn record_bytes(&self) -> usize {
         record_bytes(self.payload_len as usize, self.flags() != 0)
     }
@@ -547,8 +618,7 @@ impl RecordHeader {
     pub fn encode(&self, out: &mut [u8]) {
         let head = self.head_bytes();
         let out = &mut out[..head];
-        out.fill(0);
-        put(out, 4, &self.payload_crc.to_le_bytes());
+        put(out, 0, &neutral_word(self.payload_crc));
         put(out, 8, &self.payload_len.to_le_bytes());
         out[12] = self.kind.code();
         out[13] = RECORD_VERSION;
@@ -561,13 +631,16 @@ impl RecordHeader {
         put(out, 48, &self.timestamp.0.to_le_bytes());
         put(out, 56, &self.cluster.to_le_bytes());
         put(out, 60, &self.batch.count.to_le_bytes());
+        if head > HEADER_BYTES {
+            put(out, HEADER_BYTES, &[0; HEADER_BYTES]);
+        }
         if let Some(extension) = &self.extension {
             put(out, 64, extension.0.map(u64::to_le_bytes).as_flattened());
         }
         if self.flags() & FLAG_PREVIOUS != 0 {
             put(out, 120, &self.prev_generation.0.to_le_bytes());
         }
-        let crc = crate::checksum(&out[4..head]);
+        let crc = crate::checksum(out);
         put(out, 0, &crc.to_le_bytes());
     }
 
@@ -577,13 +650,24 @@ impl RecordHeader {
     /// # Errors
     /// If the bytes are not a valid header.
     pub fn decode(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
+        RecordHeader::read(bytes)
+    }
+
+    /// The body of [`Self::decode`]. Inlined, it builds the header where the caller needs it.
+    #[inline(always)]
+    fn read(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
         let short = |need| RecordError::Short { have: bytes.len(), need };
         let h: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or(short(HEADER_BYTES))?;
         let flags = h[14];
         let extended = flags & (FLAG_EXTENDED | FLAG_PREVIOUS) != 0;
         let head = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
-        let covered = bytes.get(4..head).ok_or(short(head))?;
-        let (found, computed) = (u32_at(h, 0), crate::checksum(covered));
+        let computed = match extended {
+            true => {
+                head_checksum::<{ 2 * HEADER_BYTES }>(bytes.first_chunk().ok_or(short(head))?, u32_at(h, 4))
+            }
+            false => head_checksum(h, u32_at(h, 4)),
+        };
+        let found = u32_at(h, 0);
         if found != computed {
             return Err(RecordError::HeaderChecksum { found, computed });
         }
@@ -636,7 +720,12 @@ impl RecordHeader {
     /// # Errors
     /// If the bytes are not a valid record.
     pub fn decode_record(bytes: &[u8]) -> Result<(RecordHeader, &[u8]), RecordError> {
-        let header = RecordHeader::decode(bytes)?;
+        RecordHeader::read_record(bytes)
+    }
+
+    #[inline(always)]
+    fn read_record(bytes: &[u8]) -> Result<(RecordHeader, &[u8]), RecordError> {
+        let header = RecordHeader::read(bytes)?;
         let need = header.record_bytes();
         let record = bytes.get(..need).ok_or(RecordError::Short { have: bytes.len(), need })?;
         let (payload, padding) = record[header.head_bytes()..].split_at(header.payload_len as usize);
@@ -666,6 +755,7 @@ impl RecordHeader {
     }
 
     /// (session, sequence), if it is an entry of a session.
+    #[inline]
     pub fn session(&self) -> Option<SessionRef> {
         match (self.kind, &self.extension) {
             (RecordKind::Data, &Some(Extension([session @ (1..), sequence, ..]))) => {
@@ -676,6 +766,7 @@ impl RecordHeader {
     }
 
     /// The fence under which this entry was appended.
+    #[inline]
     pub fn fence(&self) -> Option<Fence> {
         match (self.kind, &self.extension) {
             (RecordKind::Data | RecordKind::Import, &Some(Extension([_, _, low, high, token, ..]))) => {
@@ -697,6 +788,7 @@ impl RecordHeader {
     }
 
     /// The part of an entry's header that the consensus core needs.
+    #[inline]
     pub fn meta(&self) -> EntryMeta {
         EntryMeta {
             position: self.position(),
@@ -714,6 +806,7 @@ impl RecordHeader {
     }
 
     /// The header of the entry that `meta` describes; the payload's length is still to be set.
+    #[inline]
     pub fn of_meta(meta: &EntryMeta, partition: PartitionId, cluster: u32) -> RecordHeader {
         let extension = match &meta.control {
             Control::None => Extension::of_data(meta.session, meta.fence),
@@ -734,8 +827,14 @@ impl RecordHeader {
     }
 }
 
+/// Verifies the zeros behind a payload, which are fewer than [`RECORD_ALIGN`].
+#[inline]
 fn check_padding(padding: &[u8]) -> Result<(), RecordError> {
-    if padding.iter().all(|byte| *byte == 0) { Ok(()) } else { Err(RecordError::Reserved) }
+    if padding.is_empty() || [0; RECORD_ALIGN].starts_with(padding) {
+        Ok(())
+    } else {
+        Err(RecordError::Reserved)
+    }
 }
 
 /// Walks the records that lie back to back in `pieces`, and yields each header, the piece with its payload, and the
@@ -802,11 +901,12 @@ pub struct Records<'a> {
 
 impl<'a> Iterator for Records<'a> {
     type Item = Result<(usize, RecordHeader, &'a [u8]), RecordError>;
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         if self.rest.is_empty() {
             return None;
         }
-        match RecordHeader::decode_record(self.rest) {
+        match RecordHeader::read_record(self.rest) {
             Ok((header, payload)) => {
                 let at = self.at;
                 self.at += header.record_bytes();

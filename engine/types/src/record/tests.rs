@@ -125,3 +125,26 @@ fn a_fence_has_all_bits_of_its_resource() {
     assert_eq!(bytes[80..104], *[0, 1 << 63 | 5, 9].map(u64::to_le_bytes).as_flattened());
     assert_eq!(RecordHeader::decode(&bytes).unwrap().fence(), Some(fence));
 }
+
+#[test]
+fn a_trusted_header_agrees_with_the_decoder() {
+    for (previous, extension) in
+        [(5, None), (4, None), (5, Some(Extension([1; 7]))), (4, Some(Extension([1; 7])))]
+    {
+        let (partition, position) = (PartitionId(3), Position::new(Index(9), Generation(5)));
+        let header = RecordHeader {
+            index: position.index,
+            generation: position.generation,
+            prev_generation: Generation(previous),
+            extension,
+            ..RecordHeader::new(RecordKind::Data, partition)
+        };
+        let record = header.with_payload(b"hello");
+        let trusted = TrustedHeader::at(&record).unwrap();
+        assert_eq!((&record[trusted.payload()], trusted.record_bytes()), (&b"hello"[..], record.len()));
+        assert_eq!(trusted.prev_generation(), Some(RecordHeader::decode(&record).unwrap().prev_generation));
+        assert!(trusted.is_entry_at(partition, position) && !trusted.is_entry_at(PartitionId(4), position));
+        let control = RecordHeader { kind: RecordKind::HardState, ..header }.with_payload(b"");
+        assert!(!TrustedHeader::at(&control).unwrap().is_entry_at(partition, position));
+    }
+}
