@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 /// The bytes that an entry or a change counts beside its content, in memory and in the WAL.
 pub(crate) const OVERHEAD_BYTES: usize = 128;
@@ -43,15 +44,16 @@ pub(crate) enum GroupChange {
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     /// Each change with its group.
-    pub(crate) changes: Vec<(u64, GroupChange)>,
+    pub(crate) changes: SmallVec<[(u64, GroupChange); 1]>,
     /// The entries of all appends, in order.
-    pub(crate) entries: Vec<Bytes>,
+    pub(crate) entries: SmallVec<[Bytes; 1]>,
     /// The size of changes and entries, with their overhead.
     pub(crate) bytes: usize,
 }
 
 impl Batch {
     /// An empty batch. Writing it waits for all earlier writes.
+    #[inline]
     pub fn new() -> Batch {
         Batch::default()
     }
@@ -105,6 +107,7 @@ impl Batch {
         self.push(group, GroupChange::DropGroup, 0)
     }
 
+    #[inline]
     fn push(&mut self, group: u64, change: GroupChange, bytes: usize) -> &mut Batch {
         self.changes.push((group, change));
         self.bytes += bytes + OVERHEAD_BYTES;

@@ -12,14 +12,20 @@ use crate::journal::{self, CommittedState, JOURNAL};
 use crate::table::{Effect, Release};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
-use tidelog_types::{Generation, Index, Offset, PartitionId, Position, RecordHeader, RecordKind, Ticket};
+use tidelog_types::{
+    Generation, Index, Offset, PartitionId, Position, RecordHeader, RecordKind, Ticket, checksum,
+};
 use tidelog_wal::{Busy, Wal};
+
+/// Without another reason, the journal is released after this many records. A release is a record of the WAL too.
+const JOURNAL_RELEASED_EVERY: u64 = 16;
 
 /// A commit that is in the WAL and not durable yet.
 struct Commit {
     /// The number of the WAL's batch with its last record.
     batch: u64,
     last_write: u64,
+    last_record: u64,
     releases: Vec<(PartitionId, Release)>,
 }
 
@@ -33,6 +39,8 @@ pub(crate) struct Committer {
     queue: VecDeque<MergedWrites>,
     /// The chunks of the write that was begun last which the WAL has not taken yet, each with its place.
     chunks: VecDeque<(PartitionId, u64, Bytes)>,
+    /// The checksum of the first of them, while the WAL refuses it.
+    chunk_crc: Option<u32>,
     /// The numbers of the last write that was accepted, of the last one that was begun, and of the last one whose commit is
     /// in the WAL.
     accepted: u64,
@@ -45,7 +53,12 @@ pub(crate) struct Committer {
     in_flight: VecDeque<Commit>,
     /// The releases of durable commits.
     due: BTreeMap<PartitionId, Release>,
+    /// The last durable record of the journal, and the last one whose release has become due.
+    journal_durable: u64,
+    journal_due: u64,
     tickets: Tickets,
+    /// This is kept for its memory.
+    record: Vec<u8>,
 }
 
 impl Committer {
@@ -76,11 +89,14 @@ impl Committer {
             }
         }
         Ok(Committer {
+            journal_durable: state.record,
+            journal_due: state.record,
             state,
             chunk_bytes,
             cuts,
             queue: VecDeque::new(),
             chunks: VecDeque::new(),
+            chunk_crc: None,
             accepted: 0,
             begun: 0,
             committed: 0,
@@ -90,6 +106,7 @@ impl Committer {
             in_flight: VecDeque::new(),
             due,
             tickets: Tickets::default(),
+            record: Vec::new(),
         })
     }
 
@@ -113,7 +130,12 @@ impl Committer {
     }
 
     pub(crate) fn has_releases(&self) -> bool {
-        !self.due.is_empty()
+        !self.due.is_empty() || self.journal_due < self.journal_durable
+    }
+
+    /// Whether the releases are worth a place in the batch of a commit.
+    pub(crate) fn has_much_to_release(&self) -> bool {
+        !self.due.is_empty() || self.journal_durable - self.journal_due >= JOURNAL_RELEASED_EVERY
     }
 
     /// The state for a checkpoint, if it describes exactly what the WAL was given.
@@ -130,7 +152,9 @@ impl Committer {
         }
         loop {
             while let Some((partition, index, chunk)) = self.chunks.front() {
-                self.tickets.append(wal, RecordKind::Data, *partition, *index, chunk)?;
+                let crc = *self.chunk_crc.get_or_insert_with(|| checksum(chunk));
+                self.tickets.append(wal, RecordKind::Data, *partition, *index, chunk, crc)?;
+                self.chunk_crc = None;
                 self.chunks.pop_front();
             }
             // A commit takes no more than its batch holds. The next batch then begins between two commits, where a
@@ -179,8 +203,9 @@ impl Committer {
             return Ok(false);
         }
         loop {
-            let (record, taken) = journal::record(&self.changes[self.changes_put..]);
-            self.tickets.append(wal, journal::KIND, JOURNAL, self.state.record + 1, &record)?;
+            let taken = journal::record(&self.changes[self.changes_put..], &mut self.record);
+            let crc = checksum(&self.record);
+            self.tickets.append(wal, journal::KIND, JOURNAL, self.state.record + 1, &self.record, crc)?;
             self.state.record += 1;
             self.changes_put += taken;
             if self.changes_put == self.changes.len() {
@@ -190,10 +215,13 @@ impl Committer {
         self.changes.clear();
         self.changes.shrink_to(self.chunk_bytes);
         (self.committed, self.changes_put) = (self.begun, 0);
-        // An opening replays the journal from the checkpoint on, released or not. Nothing else reads it.
-        self.releases.push((JOURNAL, Release::Below(self.state.record + 1)));
         let releases = std::mem::take(&mut self.releases);
-        self.in_flight.push_back(Commit { batch: wal.growing_batch(), last_write: self.begun, releases });
+        self.in_flight.push_back(Commit {
+            batch: wal.growing_batch(),
+            last_write: self.begun,
+            last_record: self.state.record,
+            releases,
+        });
         Ok(true)
     }
 
@@ -202,6 +230,11 @@ impl Committer {
     pub(crate) fn put_releases(&mut self, wal: &mut Wal, needed: &BTreeMap<PartitionId, u64>) {
         if !self.cuts.is_empty() {
             return;
+        }
+        // An opening replays the journal from the checkpoint on, released or not. Nothing else reads it.
+        if self.journal_due < self.journal_durable {
+            self.journal_due = self.journal_durable;
+            self.due.insert(JOURNAL, Release::Below(self.journal_due + 1));
         }
         self.due.retain(|&partition, release| match *release {
             _ if needed.get(&partition).is_some_and(|chunk| Release::Below(*chunk) < *release) => true,
@@ -219,6 +252,7 @@ impl Committer {
         while let Some(commit) = self.in_flight.pop_front_if(|commit| commit.batch <= wal.durable_batch()) {
             // Of two releases of one partition, the later one is the greater.
             self.due.extend(commit.releases);
+            self.journal_durable = commit.last_record;
             last = Some(commit.last_write);
         }
         last
@@ -243,6 +277,7 @@ impl Tickets {
         partition: PartitionId,
         index: u64,
         payload: &[u8],
+        payload_crc: u32,
     ) -> Result<(), Busy> {
         // The WAL knows a record by index and generation. An opening may cut an index off, and gives it again in a new
         // epoch.
@@ -256,7 +291,7 @@ impl Tickets {
             prev_generation,
             offset: Offset(if kind == RecordKind::Data { index - 1 } else { 0 }),
             payload_len: payload.len() as u32, // at most a chunk
-            payload_crc: tidelog_types::checksum(payload),
+            payload_crc,
             ..RecordHeader::new(kind, partition)
         };
         wal.append_entry(self.next(), header, payload)

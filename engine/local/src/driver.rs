@@ -163,8 +163,10 @@ impl Driver {
             }
             let has_committed =
                 !is_refused && committer.put_commit(wal).inspect_err(|_| is_refused = true) == Ok(true);
-            if has_committed || now >= self.release_at {
+            if has_committed && committer.has_much_to_release() || now >= self.release_at {
                 committer.put_releases(wal, &self.reader.needed());
+            }
+            if has_committed || now >= self.release_at {
                 self.release_at = now.after(RELEASE_AFTER);
             }
         }

@@ -27,10 +27,13 @@ pub(crate) fn encode(value: &impl Serialize, out: &mut Vec<u8>) {
     *out = postcard::to_extend(value, std::mem::take(out)).expect("a vector takes any value of known length");
 }
 
-/// Returns the next record of a commit of which `rest` is left, and the number of those bytes that it holds.
-pub(crate) fn record(rest: &[u8]) -> (Vec<u8>, usize) {
+/// Fills `out` with the next record of a commit of which `rest` is left. Returns the number of those bytes that it holds.
+pub(crate) fn record(rest: &[u8], out: &mut Vec<u8>) -> usize {
     let taken = rest.len().min(RECORD_BYTES_MAX - 1);
-    ([&[if taken == rest.len() { LAST } else { MORE }], &rest[..taken]].concat(), taken)
+    out.clear();
+    out.push(if taken == rest.len() { LAST } else { MORE });
+    out.extend_from_slice(&rest[..taken]);
+    taken
 }
 
 /// The state after a commit.
@@ -170,7 +173,9 @@ mod tests {
         }
         let expected =
             [1, 9, 0, 5, 3, 2, 9, 1, 7, 9, 2, 6, 9, 3, 1, b'k', 1, b'v', 9, 4, 1, b'x', 0xac, 2, 5];
-        assert_eq!(record(&commit).0, expected);
+        let mut found = Vec::new();
+        record(&commit, &mut found);
+        assert_eq!(found, expected);
         state.record = 1;
         state.save(&mut saved);
         assert_eq!(saved, [1, 2, 0xc2, 2, 1, 9, 1, 6, 6, 6, 7, 1, 6, 1, 3, 2, 1, 1, b'k', 1, b'v']);
