@@ -19,6 +19,7 @@ use tidelog_types::{BatchHead, BatchRecords, frame_record};
 pub struct Batch {
     // The fields of the head lie beside the flags, which keeps a request small enough to be moved in registers.
     format: u8,
+    is_run: bool,
     count: u32,
     is_in_place: bool,
     pub(crate) lacks_checksum: bool,
@@ -28,7 +29,14 @@ pub struct Batch {
 impl Batch {
     /// Returns the batch with this encoding. The encoding is not checked here: [`BatchHead::check`] does that.
     pub const fn from_parts(head: BatchHead, payload: Bytes) -> Batch {
-        Batch { format: head.format, count: head.count, is_in_place: false, lacks_checksum: false, payload }
+        Batch {
+            format: head.format,
+            count: head.count,
+            is_run: false,
+            is_in_place: false,
+            lacks_checksum: false,
+            payload,
+        }
     }
 
     /// Lets a node in this process write the batch to its disk and its peers from where it lies, without a copy. The
@@ -50,9 +58,25 @@ impl Batch {
         self.lacks_checksum
     }
 
+    /// Whether the payload has the checksum of its request, if that has one.
+    #[doc(hidden)]
+    #[inline]
+    pub fn is_intact(&self, payload_crc: u32) -> bool {
+        self.lacks_checksum || tidelog_types::checksum(&self.payload) == payload_crc
+    }
+
     /// The format and the number of the records.
     pub const fn head(&self) -> BatchHead {
         BatchHead { format: self.format, count: self.count }
+    }
+
+    /// Marks each record as an append of its own.
+    pub(crate) fn into_run(self) -> Batch {
+        Batch { is_run: true, ..self }
+    }
+
+    pub(crate) const fn is_run(&self) -> bool {
+        self.is_run
     }
 
     /// The encoded records.

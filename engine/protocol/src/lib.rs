@@ -30,6 +30,7 @@ mod reply;
 mod report;
 mod request;
 mod routes;
+mod run;
 mod status;
 
 pub use admin::{Admin, AdminReply};
@@ -44,6 +45,7 @@ pub use reply::{Appended, DamagedAnswer, Page, Record, Records, Reply, Response}
 pub use report::{Metrics, PeerReport, ReplicaCounts, ShardReport, Symptom, SymptomKind, Traffic};
 pub use request::{Conditions, Export, Level, Read, Request, Start, Until, WaitPolicy, Write, read_bounds};
 pub use routes::{Host, PartitionRoute, Routes};
+pub use run::{RUN_APPENDS_MAX, RUN_BYTES_MAX, RUN_RECORD_BYTES_MAX};
 pub use status::{
     BoundStatus, DamageStatus, FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, ScrubStatus,
     SlowStatus, SnapshotProgress, WaitStatus,

@@ -178,6 +178,24 @@ pub struct ClientRef {
     pub request: u64,
 }
 
+impl ClientRef {
+    /// The bits of the number of a run. The higher ones name one of its appends.
+    const RUN_BITS: u32 = 56;
+
+    /// Returns the appends of an intact run. Each of them must then be answered instead of the run.
+    pub fn split_run(self, run: &Request) -> Option<impl Iterator<Item = (ClientRef, Request)>> {
+        let senders =
+            (1u64..).map(move |n| ClientRef { request: self.request | n << Self::RUN_BITS, ..self });
+        Some(senders.zip(run.split_run()?))
+    }
+
+    /// Divides [`Self::request`] into the transport's own number, and n for the n-th append of a split run or else 0.
+    #[inline]
+    pub fn parts(request: u64) -> (u64, u64) {
+        (request & ((1 << Self::RUN_BITS) - 1), request >> Self::RUN_BITS)
+    }
+}
+
 /// A node that was found at the address that it states.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DiscoveredNode {

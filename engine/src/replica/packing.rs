@@ -5,15 +5,10 @@
 
 use super::queued::QueuedRequest;
 use crate::request::{Batch, Request, Write};
-use tidelog_types::{BatchHead, checksum, framed_bytes};
+use tidelog_protocol::{RUN_BYTES_MAX, RUN_RECORD_BYTES_MAX};
+use tidelog_types::{BatchHead, framed_bytes};
 
-/// The largest packed payload. A read gets whole entries, and damage takes a whole entry.
-const PACKED_BYTES_MAX: usize = 32 << 10;
-/// The largest record that is packed. The work for a larger one is mostly that for its bytes.
-const RECORD_BYTES_MAX: usize = 4 << 10;
-
-const _: () =
-    assert!(PACKED_BYTES_MAX <= tidelog_types::limits::RECORDS_MAX as usize, "a record takes a byte");
+const _: () = assert!(RUN_BYTES_MAX <= tidelog_types::limits::RECORDS_MAX as usize, "a record takes a byte");
 
 /// The limits of a packed entry.
 #[derive(Clone, Copy, Debug)]
@@ -42,9 +37,9 @@ impl Pack {
         for write in line.iter().take(limits.appends).take_while(|write| write.partition == first.partition) {
             let Some((batch, crc)) = plain(write) else { break };
             let payload_bytes = pack.payload_bytes + framed_bytes(batch.payload().len());
-            if batch.payload().len() > limits.record_bytes.min(RECORD_BYTES_MAX)
-                || payload_bytes > limits.payload_bytes.min(PACKED_BYTES_MAX)
-                || pack.appends > 0 && !is_intact(batch, crc)
+            if batch.payload().len() > limits.record_bytes.min(RUN_RECORD_BYTES_MAX)
+                || payload_bytes > limits.payload_bytes.min(RUN_BYTES_MAX)
+                || pack.appends > 0 && !batch.is_intact(crc)
             {
                 break;
             }
@@ -54,7 +49,7 @@ impl Pack {
     }
 
     pub(super) fn head(self) -> BatchHead {
-        BatchHead::framed(self.appends as u32) // at most `PACKED_BYTES_MAX`
+        BatchHead::framed(self.appends as u32) // at most `RUN_BYTES_MAX`
     }
 }
 
@@ -64,12 +59,6 @@ pub(super) fn packed_records(appends: &[QueuedRequest]) -> impl Iterator<Item = 
         Request::Write(Write::Append { batch, .. }) => &batch.payload()[..],
         _ => panic!("only appends are packed"),
     })
-}
-
-/// Whether a batch has the checksum that came with it, if one came.
-#[inline]
-pub(super) fn is_intact(batch: &Batch, payload_crc: u32) -> bool {
-    batch.lacks_checksum() || checksum(batch.payload()) == payload_crc
 }
 
 /// Returns the batch and the checksum of an append of one record, without a session or a condition.

@@ -15,6 +15,7 @@ use crate::request::{
 use crate::services::PendingRead;
 use tidelog_consensus::{Change, ChangeRefused, NoTransfer};
 use tidelog_metadata::Command;
+use tidelog_protocol::RUN_RECORD_BYTES_MAX;
 use tidelog_types::{Generation, Index, NodeId, Position};
 
 impl PartitionReplica {
@@ -31,6 +32,21 @@ impl PartitionReplica {
     /// Whether this is the leader of a created partition whose log has no settings yet. It must get no write.
     pub(crate) fn lacks_settings(&self) -> bool {
         self.replica.status().lacks_settings && self.replica.is_leader()
+    }
+
+    /// Whether a state machine answers each entry, on this node or on another.
+    #[inline]
+    pub(super) fn feeds_machine(&self) -> bool {
+        self.applier.machine().is_some() || self.replica.status().environment.is_plain
+    }
+
+    /// Whether this leader may answer the appends of a client's run differently, so that it must get them one by one.
+    #[inline]
+    pub(crate) fn judges_each_append(&self) -> bool {
+        let settings = self.replica.log().newest_state().settings();
+        let has_limit =
+            settings.quota_bytes.is_some() || (settings.record_bytes_max as usize) < RUN_RECORD_BYTES_MAX;
+        (self.feeds_machine() || has_limit) && self.replica.is_leader()
     }
 
     /// Handles the first request of `line`, and with an append the run of appends that it begins. Returns the number of

@@ -7,7 +7,7 @@
 use super::applier::Applier;
 use super::fencing::{FenceCheck, check_token};
 use super::log_writer::AppendSource;
-use super::packing::{Pack, PackLimits, is_intact, packed_records};
+use super::packing::{Pack, PackLimits, packed_records};
 use super::queued::QueuedRequest;
 use super::read_queue::{AwaitedReply, READS_WAITING_MAX, RoundWaiter};
 use super::{AwaitedEntry, Context, PartitionReplica, Waiter};
@@ -57,9 +57,8 @@ impl PartitionReplica {
     /// run, because its answer may need further steps of the protocol.
     #[inline]
     pub(super) fn append(&mut self, cx: &mut Context<'_>, line: &mut [QueuedRequest]) -> usize {
+        let may_pack = !self.feeds_machine();
         let mut run = self.replica.propose_run(cx.clock, &mut cx.scratch.effects).expect("the replica leads");
-        // A state machine answers each entry, on this node or on another.
-        let may_pack = self.applier.machine().is_none() && !run.replica().status().environment.is_plain;
         let mut taken = 0;
         while let rest = &mut line[taken..]
             && let Some(write) = rest.first()
@@ -523,7 +522,7 @@ fn refusal_of_append(
     batch: &Batch,
     payload_crc: u32,
 ) -> Option<RequestError> {
-    if !is_intact(batch, payload_crc) {
+    if !batch.is_intact(payload_crc) {
         return Some(RequestError::Checksum);
     }
     let largest = match batch.head().check(batch.payload()) {

@@ -17,7 +17,10 @@ use std::sync::Arc;
 use tidelog::internal::roster::Roster;
 use tidelog_connection::ProvenIdentity;
 use tidelog_metadata::{Account, Command, Grant, PartitionLifecycle, PartitionMap, Quota, Right};
-use tidelog_protocol::{AuditPolicy, Operation, Read, Request, RequestError, UnavailableReason, Write};
+use tidelog_protocol::frame::{HEADER_BYTES, padded};
+use tidelog_protocol::{
+    AuditPolicy, Batch, Operation, Read, Request, RequestError, UnavailableReason, Write,
+};
 use tidelog_types::{DirectoryKey, Monotonic, Principal, PrincipalId};
 
 /// A client may be this far ahead of its rate. It then pauses until half of that is left.
@@ -207,6 +210,14 @@ impl AccessGate {
         let paid_at = &mut self.usage.get_mut(&caller.id)?.paid_at;
         *paid_at = now.max(*paid_at).after(Duration::from_nanos(bytes as u64 * 1_000_000_000 / rate.max(1)));
         Some(paid_at.since(now)).filter(|debt| *debt > BURST).map(|debt| now.after(debt - BURST / 2))
+    }
+
+    /// Like [`Self::charge`], for the bytes that a run has saved on the frames of its appends.
+    pub(crate) fn charge_run(&mut self, caller: &Caller, run: &Batch, now: Monotonic) -> Option<Monotonic> {
+        let CallerRights::Client { bytes_per_second: Some(_), .. } = caller.standing else { return None };
+        let frame_bytes = |payload: &[u8]| HEADER_BYTES + padded(payload.len());
+        let alone: usize = run.records().map(frame_bytes).sum();
+        self.charge(caller, alone.saturating_sub(frame_bytes(run.payload())), now)
     }
 
     /// Lets a request pass, and writes its principal into it.

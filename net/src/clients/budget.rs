@@ -6,8 +6,8 @@
 //! flight. A bound that is too small therefore slows clients down and never stops them. The server
 //! decides which client goes on first.
 
-use crate::wire::{FrameHeader, FrameKind, waits_long};
-use tidelog_protocol::STATUS_CHARGE;
+use crate::wire::{FrameHeader, FrameKind, requests_in, waits_long};
+use tidelog_protocol::{RUN_APPENDS_MAX, STATUS_CHARGE};
 use tidelog_types::Import;
 use tidelog_types::limits::{APPEND_BYTES_MAX, RESULT_BYTES_MAX};
 
@@ -54,7 +54,10 @@ pub(crate) fn cost(header: &FrameHeader) -> (Share, usize) {
         FrameKind::Query | FrameKind::Routes | FrameKind::Operate => {
             (Share::Others, ANSWER_BYTES + header.payload_len as usize + RESULT_BYTES_MAX)
         }
-        _ => (Share::Others, ANSWER_BYTES + header.payload_len as usize),
+        _ => (
+            Share::Others,
+            ANSWER_BYTES * requests_in(header).min(RUN_APPENDS_MAX) + header.payload_len as usize,
+        ),
     }
 }
 

@@ -6,15 +6,16 @@
 
 use super::budget::{ANSWER_BYTES, ClientMemory};
 use crate::wire::{
-    ANSWER_BYTES_MAX, ClientCall, FrameKind, HEADER_BYTES, META_BYTES_MAX, encode_answer, encode_appended,
-    encode_status, records_head,
+    ANSWER_BYTES_MAX, APPENDED_BYTES, ClientCall, FrameKind, HEADER_BYTES, META_BYTES_MAX, encode_answer,
+    encode_appended, encode_status, records_head,
 };
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
+use tidelog::internal::transport::ClientRef;
 use tidelog_connection::{SEND_BYTES_MAX, SEND_PIECES_MAX, SendBuffer, Slab, SlabKey};
 use tidelog_io::Pieces;
-use tidelog_protocol::{Read, Reply, Request, RequestError, Response, UnavailableReason, Write};
+use tidelog_protocol::{Batch, Read, Reply, Request, RequestError, Response, UnavailableReason, Write};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Monotonic, PartitionId, SessionKey};
 
@@ -23,9 +24,11 @@ const OPENED_MAX: usize = 4096;
 /// The largest send whose buffer is used again.
 const KEPT_BYTES_MAX: usize = 16 << 10;
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct PendingRequest {
     number: u64,
+    /// The unanswered appends of a run, or else 1.
+    requests: usize,
     charge: usize,
     reads: bool,
     may_wait: bool,
@@ -59,6 +62,10 @@ impl LargeAnswer {
 #[derive(Debug)]
 pub(crate) struct ClientConnection {
     asked: Slab<PendingRequest>,
+    /// The unanswered appends of runs, beyond one for each run.
+    joined: usize,
+    /// The bytes that the answers to whole runs have saved since the last send. They count against the client's rate.
+    saved_bytes: usize,
     /// Reads that wait for memory, in order. Later requests do not wait for them. Each is in `asked` with the
     /// least size of its answer.
     aside: VecDeque<(SlabKey, Request)>,
@@ -90,6 +97,8 @@ impl ClientConnection {
     pub(crate) fn new(now: Monotonic) -> ClientConnection {
         ClientConnection {
             asked: Slab::new(),
+            joined: 0,
+            saved_bytes: 0,
             aside: VecDeque::new(),
             waiting: BTreeMap::new(),
             small: Vec::new(),
@@ -111,12 +120,12 @@ impl ClientConnection {
 
     /// Number of requests without an answer.
     pub(crate) fn unanswered(&self) -> usize {
-        self.asked.len()
+        self.asked.len() + self.joined
     }
 
     /// Number of unanswered requests and unsent answers.
     pub(crate) fn in_flight(&self) -> usize {
-        self.asked.len() + self.answers
+        self.unanswered() + self.answers
     }
 
     /// Bytes of unanswered requests and unsent answers.
@@ -183,7 +192,9 @@ impl ClientConnection {
     /// Accepts a request and returns its number on this node.
     #[inline(always)]
     pub(crate) fn ask(&mut self, call: &ClientCall, now: Monotonic) -> u64 {
-        let charge = ClientConnection::charge(&call.request);
+        let requests = call.request.as_run().map_or(1, Batch::len);
+        let charge = ClientConnection::charge(&call.request) + (requests - 1) * ANSWER_BYTES;
+        self.joined += requests - 1;
         let reads = matches!(
             call.request,
             Request::Read(Read::Records { .. } | Read::Status { .. } | Read::Export { .. })
@@ -198,6 +209,7 @@ impl ClientConnection {
         let is_command = matches!(call.request, Request::Write(Write::Command { .. }));
         let key = self.asked.insert(PendingRequest {
             number: call.number,
+            requests,
             charge,
             reads,
             may_wait,
@@ -226,6 +238,7 @@ impl ClientConnection {
         self.asked_at = now;
         let asked = PendingRequest {
             number: call.number,
+            requests: 1,
             charge: ANSWER_BYTES,
             reads: false,
             may_wait: false,
@@ -261,7 +274,7 @@ impl ClientConnection {
     /// If the request is not in flight: each request is answered exactly once (R20).
     #[inline(always)]
     pub(crate) fn answer(&mut self, request: u64, response: Response, room: usize) -> Monotonic {
-        let asked = self.asked.remove(SlabKey(request)).expect("each request is answered exactly once");
+        let asked = self.take_asked(request).expect("each request is answered exactly once");
         self.asked_bytes -= asked.charge;
         self.read_bytes -= if asked.reads { asked.charge } else { 0 };
         let number = asked.number;
@@ -313,6 +326,29 @@ impl ClientConnection {
             },
             small => self.small(number, &small),
         }
+    }
+
+    /// The number of the client's requests that the answer to `request` is for.
+    pub(crate) fn answered_by(&self, request: u64) -> usize {
+        self.asked.get(SlabKey(request)).map_or(1, |asked| asked.requests)
+    }
+
+    /// Removes a request, or one append of a run with its share of the run's bytes.
+    fn take_asked(&mut self, request: u64) -> Option<PendingRequest> {
+        let (key, nth) = ClientRef::parts(request);
+        let whole = self.asked.get_mut(SlabKey(key))?;
+        let mut taken = PendingRequest { number: whole.number.wrapping_add(nth), ..*whole };
+        if nth > 0 && whole.requests > 1 {
+            taken.charge /= whole.requests;
+            whole.charge -= taken.charge;
+            whole.requests -= 1;
+            self.joined -= 1;
+        } else {
+            self.asked.remove(SlabKey(key));
+            self.joined -= taken.requests - 1;
+            self.saved_bytes += (taken.requests - 1) * APPENDED_BYTES;
+        }
+        Some(taken)
     }
 
     fn small(&mut self, number: u64, response: &Response) -> usize {
@@ -373,12 +409,12 @@ impl ClientConnection {
         if gather.bytes() > KEPT_BYTES_MAX { std::mem::take(gather).finish() } else { gather.finish() }
     }
 
-    /// Releases the answers of the completed send, and returns their bytes.
+    /// Releases the answers of the completed send, and returns the bytes that count against the client's rate.
     pub(crate) fn sent(&mut self) -> usize {
         self.answers -= std::mem::take(&mut self.sending);
         self.answer_bytes -= self.sending_bytes;
         self.read_bytes -= std::mem::take(&mut self.sending_read_bytes);
-        std::mem::take(&mut self.sending_bytes)
+        std::mem::take(&mut self.sending_bytes) + std::mem::take(&mut self.saved_bytes)
     }
 }
 

@@ -324,6 +324,12 @@ impl ClientServer {
                 self.uploads.remove(&upload);
             }
             client.charge(&mut self.budget, pipe);
+            // A run waits until all its appends fit.
+            let (in_flight, requests) = (client.requests.in_flight(), wire::requests_in(&header));
+            if in_flight > 0 && in_flight + requests > self.limits.requests_in_flight_max {
+                client.hold = PauseReason::Own;
+                break;
+            }
             let waits = match cost(&header) {
                 (Share::Reads, bytes) => client.read_waits(&self.budget, bytes),
                 (Share::Others, bytes) if !self.budget.takes(Share::Others, bytes) => {
@@ -351,8 +357,11 @@ impl ClientServer {
             if !is_request(header.kind) {
                 return Err(WireError::Unexpected(header.kind));
             }
-            self.tally.asked(header.kind);
             let mut call = take_request(&header, pipe)?;
+            self.tally.asked(header.kind, requests);
+            if let Some(run) = call.request.as_run() {
+                pause = self.gate.charge_run(&client.caller, run, now);
+            }
             if let Err(error) = self.gate.pass(&mut client.caller, &mut call.request) {
                 let request = client.requests.ask(&call, now);
                 self.respond(cx.connections, ClientRef { connection: key.0, request }, Err(error));
@@ -376,7 +385,7 @@ impl ClientServer {
                 if let Err(retry_after) = client.requests.may_open(partition, name, now, max, within) {
                     let (scope, limit) = (SessionScope::Connection, max as u64);
                     let full = RequestError::SessionsFull { scope, limit, retry_after };
-                    self.tally.refused(&full);
+                    self.tally.refused(&full, 1);
                     client.requests.answer(request, Err(full), 0);
                     cx.connections.mark(key);
                     continue;
@@ -428,13 +437,14 @@ impl ClientServer {
             self.note_denial(connections, to, &mut response);
         }
         if let (Some(client), Some(connection)) = (self.clients.get_mut(key), connections.get(key)) {
+            let requests = client.requests.answered_by(to.request);
             let is_append = matches!(
-                response.as_ref().inspect_err(|error| self.tally.refused(error)),
+                response.as_ref().inspect_err(|error| self.tally.refused(error, requests)),
                 Ok(Reply::Appended { .. })
             );
             let arrived = client.requests.answer(to.request, response, self.budget.room());
             if is_append {
-                self.tally.appended(arrived);
+                self.tally.appended(arrived, requests);
             }
             client.charge(&mut self.budget, &connection.pipe);
             connections.mark(key);
@@ -622,6 +632,7 @@ fn is_request(kind: FrameKind) -> bool {
         kind,
         FrameKind::AppendRequest
             | FrameKind::AppendIf
+            | FrameKind::AppendRun
             | FrameKind::OpenSession
             | FrameKind::Command
             | FrameKind::Read

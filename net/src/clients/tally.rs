@@ -22,10 +22,10 @@ pub(crate) struct ClientCounters {
 
 impl ClientCounters {
     #[inline]
-    pub(super) fn asked(&mut self, kind: FrameKind) {
+    pub(super) fn asked(&mut self, kind: FrameKind, requests: usize) {
         let [append, read, query, session, operation, command, routes, status, others] = &mut self.requests;
         *match kind {
-            FrameKind::AppendRequest | FrameKind::AppendIf => append,
+            FrameKind::AppendRequest | FrameKind::AppendIf | FrameKind::AppendRun => append,
             FrameKind::Read => read,
             FrameKind::Query => query,
             FrameKind::OpenSession => session,
@@ -34,11 +34,11 @@ impl ClientCounters {
             FrameKind::Routes => routes,
             FrameKind::Status => status,
             _ => others,
-        } += 1;
+        } += requests as u64;
     }
 
     #[cold]
-    pub(super) fn refused(&mut self, error: &RequestError) {
+    pub(super) fn refused(&mut self, error: &RequestError, requests: usize) {
         use RequestError as E;
         let [not_leader, disk_full, busy, unavailable, unknown, fenced, limit, invalid, others] =
             &mut self.errors;
@@ -55,14 +55,14 @@ impl ClientCounters {
             | E::CursorsFull { .. } => limit,
             E::Invalid { .. } | E::TooLarge { .. } | E::Checksum => invalid,
             _ => others,
-        } += 1;
+        } += requests as u64;
     }
 
     #[inline]
-    pub(super) fn appended(&mut self, arrived: Monotonic) {
+    pub(super) fn appended(&mut self, arrived: Monotonic, requests: usize) {
         match self.answered.last_mut() {
-            Some((last, count)) if *last == arrived => *count += 1,
-            _ => self.answered.push((arrived, 1)),
+            Some((last, count)) if *last == arrived => *count += requests as u64,
+            _ => self.answered.push((arrived, requests as u64)),
         }
     }
 

@@ -71,6 +71,31 @@ fn pipelined_requests_keep_their_order_and_share_sends() {
     assert_eq!(cluster.nodes[&1].net.client_bytes(), 0);
 }
 
+#[test]
+fn only_the_refused_appends_of_a_run_are_repeated_and_a_redirect_keeps_their_order() {
+    let mut cluster = cluster(2, 1);
+    call(&mut cluster, CLIENT, plain(0), SECOND).unwrap();
+    cluster.elect(2, [1, 3]);
+    for (tags, mood, node) in [(1..300, Mood::Leads, 1), (300..600, Mood::BusyEvery(7), 2)] {
+        cluster.node(2).mood = mood;
+        let client = cluster.clients.get_mut(&CLIENT).unwrap();
+        tags.clone().for_each(|n| assert!(client.submit(plain(n), n)));
+        assert_eq!(client.core.in_flight(), tags.clone().count());
+        cluster.turn(CLIENT);
+        all_done(&mut cluster, tags.end as usize, SECOND);
+        assert_eq!(cluster.nodes[&node].runs, 3);
+    }
+    let log = &cluster.nodes[&2].log;
+    for done in &cluster.done(CLIENT)[1..] {
+        let Ok(Reply::Appended { offsets, .. }) = done.result else { panic!("{done:?}") };
+        assert_eq!(log[offsets.start.0 as usize].1, payload(done.tag));
+        assert!(done.tag >= 300 || offsets.end.0 == done.tag);
+    }
+    let core = &cluster.clients[&CLIENT].core;
+    assert_eq!((log.len(), core.in_flight(), core.has_room(1 << 30)), (599, 0, true));
+    assert_eq!(cluster.nodes[&2].net.client_bytes(), 0);
+}
+
 /// Regression: appends submitted after the first redirect overtook those that the follower had yet to refuse.
 #[test]
 fn appends_keep_their_order_across_a_redirect() {

@@ -16,6 +16,7 @@ mod reader;
 mod reads;
 mod real;
 mod real_node;
+mod runs;
 mod shards;
 mod slow_nodes;
 mod snapshots;

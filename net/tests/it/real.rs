@@ -49,7 +49,9 @@ impl Server {
                 net.flush(io.as_mut());
                 let wait = net.deadline().map_or(Wait::Forever, Wait::Until);
                 for event in poll_transport(&mut net, io.as_mut(), wait) {
-                    if let TransportEvent::Request { client, request } = event {
+                    let TransportEvent::Request { client, request } = event else { continue };
+                    let appends = client.split_run(&request).map(Vec::from_iter);
+                    for (client, request) in appends.unwrap_or_else(|| vec![(client, request)]) {
                         let response = match request {
                             Request::Write(Write::Append { batch, payload_crc, .. }) => {
                                 if crc32c::crc32c(batch.payload()) == payload_crc {

@@ -87,7 +87,7 @@ fn mend_frames(data: &[u8]) -> Vec<u8> {
             let crc = crc32c::crc32c(&policy[..56]);
             policy[56..60].copy_from_slice(&crc.to_le_bytes());
         }
-        if matches!(header.kind, AppendRequest | AppendIf | Command | Operate | Query) {
+        if matches!(header.kind, AppendRequest | AppendIf | AppendRun | Command | Operate | Query) {
             header.fields[4] = header.fields[4] >> 32 << 32 | u64::from(crc32c::crc32c(payload));
         }
         head.copy_from_slice(&header.encode());

@@ -158,6 +158,8 @@ fn from_bytes<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, WireErr
     postcard::from_bytes(bytes).map_err(|_| WireError::Field("answer to an operation"))
 }
 
+/// Bytes of the answer to an append, without a result.
+pub const APPENDED_BYTES: usize = HEAD_BYTES + OFFSET_BYTES;
 /// Most bytes that [`encode_answer`] appends.
 pub const ANSWER_BYTES_MAX: usize = HEAD_BYTES + OFFSET_BYTES + RESULT_BYTES_MAX;
 

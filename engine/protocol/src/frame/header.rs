@@ -73,6 +73,8 @@ pub enum FrameKind {
     Import = 55,
     /// Carry out an operator's order.
     Admin = 57,
+    /// Several plain appends of one record each.
+    AppendRun = 58,
     /// Small answers.
     Answers = 48,
     /// Records that were read.
@@ -109,6 +111,7 @@ impl FrameKind {
             54 => K::Export,
             55 => K::Import,
             57 => K::Admin,
+            58 => K::AppendRun,
             48 => K::Answers,
             49 => K::Records,
             50 => K::StatusAnswer,
@@ -130,6 +133,7 @@ impl FrameKind {
             K::Read => (0, WAIT_POLICY_BYTES as u32),
             K::AppendRequest | K::Command => (0, PAYLOAD_BYTES_MAX as u32),
             K::AppendIf => (CONDITIONS_BYTES as u32, PAYLOAD_BYTES_MAX as u32),
+            K::AppendRun => (0, crate::RUN_BYTES_MAX as u32),
             K::Operate | K::Admin => (0, TEXT_BYTES_MAX),
             K::Query => (0, (WAIT_POLICY_BYTES + RESULT_BYTES_MAX) as u32),
             K::Records => (HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),

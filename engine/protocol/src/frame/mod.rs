@@ -27,8 +27,8 @@ mod request;
 mod routes;
 
 pub use answer::{
-    ANSWER_BYTES_MAX, Answer, answers, decode_records, decode_status, encode_answer, encode_appended,
-    encode_status, records_head,
+    ANSWER_BYTES_MAX, APPENDED_BYTES, Answer, answers, decode_records, decode_status, encode_answer,
+    encode_appended, encode_status, records_head,
 };
 pub use header::{
     FrameHeader, FrameKind, HEADER_BYTES, META_BYTES_MAX, STATUS_PARTITIONS_MAX, VERSION, frame_length,
@@ -40,7 +40,7 @@ pub use hello::{
 pub use reader::Reader;
 pub use request::{
     ClientCall, decode_request, encode_request, is_waitable_read, request_head, request_meta,
-    request_payload, waits_long,
+    request_payload, requests_in, waits_long,
 };
 
 /// The reason why bytes are not a frame, or why a frame does not hold what its kind requires.

@@ -4,8 +4,8 @@ use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX};
 use super::reader::Reader;
 use super::{FrameHeader, FrameKind, WireError, padded, put_frame_head};
 use crate::{
-    Admin, Batch, Conditions, Export, Level, Operation, Read, ReadToken, Request, Start, Until, WaitPolicy,
-    Write,
+    Admin, Batch, Conditions, Export, Level, Operation, RUN_APPENDS_MAX, Read, ReadToken, Request, Start,
+    Until, WaitPolicy, Write,
 };
 use bytes::Bytes;
 use core::time::Duration;
@@ -40,6 +40,7 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
                 if batch.lacks_checksum { tidelog_types::checksum(batch.payload()) } else { *payload_crc };
             let batch = u64::from(crc) | u64::from(count.min(COUNT_MAX)) << 32 | u64::from(format) << 56;
             let kind = if conditions.is_some() { FrameKind::AppendIf } else { FrameKind::AppendRequest };
+            let kind = request.as_run().map_or(kind, |_| FrameKind::AppendRun);
             (kind, [number, partition.0, session, sequence, batch])
         }
         Request::Write(Write::OpenSession { partition, key, terms }) => {
@@ -223,6 +224,16 @@ pub fn waits_long(header: &FrameHeader) -> bool {
     header.kind == FrameKind::Read && header.fields[4] >> 40 & 0xff != 0
 }
 
+/// The number of requests that a client's frame counts as. Each append of a run is one.
+#[inline]
+pub fn requests_in(header: &FrameHeader) -> usize {
+    if header.kind == FrameKind::AppendRun {
+        ((header.fields[4] >> 32) as u32 & COUNT_MAX) as usize
+    } else {
+        1
+    }
+}
+
 fn wait_policy_bytes(level: Level, wait_policy: WaitPolicy, era: Option<Era>) -> Vec<u8> {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let staleness = if let Level::Stale(staleness) = level { micros(staleness) } else { 0 };
@@ -278,7 +289,7 @@ fn decode_wait_policy(codes: u64, payload: &[u8]) -> Result<(Level, WaitPolicy, 
 /// If the frame is not a valid request.
 #[inline(always)] // an append is built where it is queued
 pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Result<ClientCall, WireError> {
-    if !matches!(header.kind, FrameKind::AppendRequest | FrameKind::AppendIf) {
+    if !matches!(header.kind, FrameKind::AppendRequest | FrameKind::AppendIf | FrameKind::AppendRun) {
         return decode_other(header, payload);
     }
     let [number, partition, a, b, c] = header.fields;
@@ -291,7 +302,16 @@ pub fn decode_request(header: &FrameHeader, meta: &[u8], payload: Bytes) -> Resu
     let conditions = (header.kind == FrameKind::AppendIf).then(|| decode_conditions(meta)).transpose()?;
     // The truncations are intended: the field has three parts.
     let head = BatchHead { format: (c >> 56) as u8, count: (c >> 32) as u32 & COUNT_MAX };
-    let batch = Batch::from_parts(head, payload);
+    let mut batch = Batch::from_parts(head, payload);
+    if header.kind == FrameKind::AppendRun {
+        if session.is_some()
+            || head.format != BatchHead::FRAMED
+            || !(1..=RUN_APPENDS_MAX).contains(&batch.len())
+        {
+            return Err(WireError::Field("fields of a run"));
+        }
+        batch = batch.into_run();
+    }
     let request = Request::Write(Write::Append {
         partition,
         session,

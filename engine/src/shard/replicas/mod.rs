@@ -256,6 +256,9 @@ impl Replicas {
                 self.writes.await_settings(cx.clock.now, |origin, error| cx.respond(origin, Err(error)));
                 continue;
             }
+            if p.judges_each_append() {
+                self.writes.split_client_runs();
+            }
             self.writes.pass_run(|line| p.request(cx, line));
         }
         self.writes.blocked().is_none()

@@ -162,7 +162,7 @@ impl Siblings {
             (None, Origin::Local(_)) if own != ShardId(0) => return Some((origin, request)),
             (None, _) => ShardId(0),
         };
-        if self.is_full(options.shards as usize) {
+        if self.is_full(request.as_run().map_or(0, |run| run.len()).max(options.shards as usize)) {
             refuse(origin, RequestError::busy(RETRY_AFTER));
             return None;
         }
@@ -195,6 +195,13 @@ impl Siblings {
             let hint = Some(options.node);
             let error = RequestError::NotLeader { hint, address: Some(address.to_string()) };
             refuse(origin, error);
+        } else if let Origin::Client(client) = origin
+            && let Some(appends) = client.split_run(&request)
+        {
+            // The other shard can give a request only one answer.
+            for (of, append) in appends {
+                self.ask(to, append, ForwardedRequest::One { origin: Origin::Client(of), is_waitable_read });
+            }
         } else {
             self.patient += usize::from(is_waitable_read);
             self.ask(to, request, ForwardedRequest::One { origin, is_waitable_read });

@@ -146,6 +146,29 @@ impl WriteQueue {
         }
     }
 
+    /// Replaces each client's run within the first run of the line by its appends.
+    #[inline(never)]
+    pub(in crate::shard) fn split_client_runs(&mut self) {
+        let id = self.next_run();
+        let first_run = self.line.iter().take_while(|write| Some(write.partition) == id);
+        let packed = first_run.enumerate().filter(|(_, write)| write.request.as_run().is_some());
+        let Some((last, _)) = packed.last() else { return };
+        let mut split = Vec::new();
+        for write in self.line.drain(..=last) {
+            if let Origin::Client(client) = write.origin
+                && let Some(appends) = client.split_run(&write.request)
+            {
+                split.extend(
+                    appends
+                        .map(|(of, append)| QueuedRequest::new(Origin::Client(of), write.partition, append)),
+                );
+            } else {
+                split.push(write);
+            }
+        }
+        split.into_iter().rev().for_each(|write| self.line.push_front(write));
+    }
+
     pub(in crate::shard) fn blocked(&self) -> Option<Blocked> {
         self.blocked
     }

@@ -200,6 +200,7 @@ impl ClientCore {
         let key = self.requests.insert(PendingRequest {
             tag: 0,
             request,
+            run: None,
             route,
             lane,
             order: self.orders,

@@ -8,6 +8,7 @@ use core::time::Duration;
 use std::num::NonZeroU64;
 use tidelog_connection::{Inbound, NetOp, Pipe, SlabKey, close_stray, of_tag};
 use tidelog_io::{Completion, Io, IoError, Output};
+use tidelog_protocol::RUN_APPENDS_MAX;
 use tidelog_protocol::frame::{self, Answer, FrameHeader, FrameKind, Refusal, ServerHello, WireError};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Monotonic, NodeId};
@@ -163,6 +164,7 @@ impl ClientCore {
         let spare = u32::from(link.lane >= self.options.connections_per_node.max(1));
         link.in_flight_max =
             usize::try_from(hello.in_flight_max.saturating_sub(spare)).unwrap_or(usize::MAX).max(1);
+        self.run_appends_max = link.in_flight_max.min(RUN_APPENDS_MAX);
         let address = link.address;
         self.sites.entry(address).or_default().denies = false;
         // The reconnect back-off keeps growing for a node without a cluster.

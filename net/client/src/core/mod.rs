@@ -5,6 +5,7 @@ mod links;
 mod long_polls;
 mod outcomes;
 mod routing;
+mod runs;
 mod seeds;
 mod wait_policy;
 
@@ -14,6 +15,7 @@ use super::link::{Link, LinkState};
 use super::route::{AddressId, AddressState, Addresses, Route, RouteKey};
 use super::{ClientOptions, ClientRequest, Error, Target};
 use core::time::Duration;
+use runs::{RequestNumber, Run, RunAppend};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use tidelog_connection::{NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, SlabKey, io_tag};
@@ -48,6 +50,8 @@ enum RequestLocation {
 struct PendingRequest {
     tag: u64,
     request: Request,
+    /// All appends, if others have joined `request`.
+    run: Option<Box<Run>>,
     route: RouteKey,
     lane: u32,
     order: u64,
@@ -254,6 +258,12 @@ pub struct ClientCore {
     attempts: u64,
     dirty: Vec<SlabKey>,
     requests: Slab<PendingRequest>,
+    /// The number of submitted requests without a result.
+    in_flight: usize,
+    /// The newest request of each partition and lane since the last flush. Appends may join it in a [run](runs).
+    newest: FixedMap<(PartitionId, u32), SlabKey>,
+    /// The most appends of a run. It follows the limit of requests in the latest hello.
+    run_appends_max: usize,
     /// The internal requests in `requests`.
     questions: BTreeMap<RouteKey, SlabKey>,
     /// The number of [long polls](long_polls) in `requests`.
@@ -297,6 +307,9 @@ impl ClientCore {
             attempts: 0,
             dirty: Vec::new(),
             requests: Slab::new(),
+            in_flight: 0,
+            newest: FixedMap::default(),
+            run_appends_max: 1,
             questions: BTreeMap::new(),
             long_polls: 0,
             request_bytes: 0,
@@ -313,7 +326,7 @@ impl ClientCore {
 
     /// Returns the number of submitted requests that have no result yet.
     pub fn in_flight(&self) -> usize {
-        self.requests.len() - self.questions.len()
+        self.in_flight
     }
 
     /// Whether a request with a payload of this size would be accepted now.
@@ -377,15 +390,26 @@ impl ClientCore {
         }
         let lanes = u64::from(self.options.connections_per_node.max(1));
         let lane = asked.lane.map_or(partition.0, u64::from) % lanes + if is_long_poll { lanes } else { 0 };
+        let lane = u32::try_from(lane).unwrap_or(0);
         let timeout = asked.timeout.unwrap_or(self.options.timeout);
         let deadline = now.after(timeout);
         self.orders += 1;
+        self.in_flight += 1;
+        self.request_bytes += bytes;
+        let order = self.orders;
+        if let Some(run) = self.run_for(&asked.request, (partition, lane), (route, timeout, deadline))
+            && let Request::Write(Write::Append { batch, .. }) = asked.request
+        {
+            run.push(RunAppend { tag, order, record: batch.into_payload() });
+            return Ok(());
+        }
         let asked = PendingRequest {
             tag,
             request: asked.request,
+            run: None,
             route,
-            lane: u32::try_from(lane).unwrap_or(0),
-            order: self.orders,
+            lane,
+            order,
             deadline,
             place: RequestLocation::Waiting,
             timeout,
@@ -400,10 +424,10 @@ impl ClientCore {
         if let Some((session, sequence)) = asked.session() {
             self.sessions.entry(session).or_default().insert(sequence);
         }
-        self.request_bytes += bytes;
         self.long_polls += usize::from(is_long_poll);
         self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));
         let key = self.requests.insert(asked);
+        self.newest.insert((partition, lane), key);
         if self.routes.len() >= self.routes_max {
             self.drop_unused_routes(now);
         }
@@ -571,6 +595,7 @@ impl ClientCore {
 
     /// Sends queued requests, all of one connection in one send.
     pub fn flush(&mut self, io: &mut dyn Io) {
+        self.newest.clear();
         self.compare_seeds(io);
         self.pump(io);
         let now = io.clock().now;
@@ -584,7 +609,7 @@ impl ClientCore {
             let gather = &mut link.gather;
             let cancels = link.cancelled.len().min(long_polls::CANCELS_AT_ONCE);
             for number in link.cancelled.drain(..cancels) {
-                gather.frame(FrameKind::Cancel, [number.0, 0, 0, 0, 0], &[]);
+                gather.frame(FrameKind::Cancel, [RequestNumber::new(number, 1).0, 0, 0, 0, 0], &[]);
             }
             let mut soonest = Monotonic(u64::MAX);
             if link.in_flight == 0 {
@@ -605,15 +630,23 @@ impl ClientCore {
                     unbootstrapped.push((key, request));
                     continue;
                 }
-                let sent = wait_policy::fitted(&asked.request, asked.route, asked.deadline.since(now));
+                let requests = asked.requests();
+                if link.in_flight > 0 && link.in_flight + requests > link.in_flight_max {
+                    link.queue.push_front(request);
+                    break;
+                }
+                let sent = match &asked.run {
+                    Some(run) => Some(run.request()),
+                    None => wait_policy::fitted(&asked.request, asked.route, asked.deadline.since(now)),
+                };
                 asked.place = RequestLocation::Sent(key);
                 asked.sent_at = now;
-                link.in_flight += 1;
+                link.in_flight += requests;
                 if matches!(asked.route, RouteKey::Leader(_)) {
                     soonest = soonest.min(asked.deadline);
                 }
                 let sent = sent.as_ref().unwrap_or(&asked.request);
-                let (kind, fields) = request_head(request.0, sent);
+                let (kind, fields) = request_head(RequestNumber::new(request, requests).0, sent);
                 let meta = request_meta(sent);
                 match sent {
                     Request::Write(Write::Append { batch, .. }) => {

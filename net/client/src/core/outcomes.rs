@@ -1,6 +1,7 @@
 //! The outcomes of requests: answered, refused, retried or unknown.
 
 use super::routing::may_exist;
+use super::runs::RequestNumber;
 use super::{ClientCore, FinishedRequest, RequestLocation};
 use crate::Error;
 use crate::link::LinkState;
@@ -23,7 +24,6 @@ const GATHER_MAX: Duration = Duration::from_millis(250);
 impl ClientCore {
     pub(super) fn finish(&mut self, key: SlabKey, result: Result<Reply, Error>) {
         let Some(asked) = self.requests.remove(key) else { return };
-        self.request_bytes -= asked.request.written_bytes();
         self.long_polls -= usize::from(is_long_poll(&asked.request));
         if let Some((session, sequence)) = asked.session()
             && let Some(sequences) = self.sessions.get_mut(&session)
@@ -43,7 +43,13 @@ impl ClientCore {
         }
         if asked.question {
             self.questions.remove(&asked.route);
+            return;
+        }
+        self.in_flight -= asked.requests();
+        if let Some(run) = asked.run {
+            self.finish_run(*run, result);
         } else {
+            self.request_bytes -= asked.request.written_bytes();
             self.done.push(FinishedRequest { tag: asked.tag, result });
         }
     }
@@ -95,11 +101,12 @@ impl ClientCore {
     }
 
     pub(super) fn answered(&mut self, io: &mut dyn Io, link: SlabKey, answer: Answer) {
-        let key = SlabKey(answer.number);
+        let number = RequestNumber(answer.number);
         let Some(from) = self.links.get_mut(link) else { return };
-        from.in_flight = from.in_flight.saturating_sub(1);
+        from.in_flight = from.in_flight.saturating_sub(number.requests());
         let address = from.address;
         // Late answers to requests that have ended are dropped.
+        let Some(key) = self.request_of(number, link) else { return };
         let Some(asked) = self.requests.get_mut(key) else { return };
         if asked.place != RequestLocation::Sent(link) {
             // This node was slow, and another one was asked as well. A successful reply is valid from either node.

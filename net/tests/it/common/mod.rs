@@ -65,6 +65,8 @@ pub(crate) struct Node {
     /// The appended payloads in order, with their sessions.
     pub(crate) log: Vec<(Option<SessionRef>, Bytes)>,
     pub(crate) asked: u64,
+    /// The number of runs that have arrived.
+    pub(crate) runs: u64,
     pub(crate) unanswered: Vec<ClientRef>,
     /// Whether reads hang, as on a stalled disk.
     pub(crate) reads_hang: bool,
@@ -338,6 +340,7 @@ impl Cluster {
             heard: vec![],
             log: vec![],
             asked: 0,
+            runs: 0,
             unanswered: vec![],
             reads_hang: false,
             routes: None,
@@ -540,6 +543,10 @@ impl Node {
     }
 
     fn answer(&mut self, client: ClientRef, request: &Request) {
+        if let Some(appends) = client.split_run(request) {
+            self.runs += 1;
+            return appends.for_each(|(client, append)| self.answer(client, &append));
+        }
         if matches!(request, Request::Read(Read::Routes { .. })) {
             if let Some(routes) = &self.routes {
                 return self.net.respond(client, Ok(Reply::Routes(routes.clone().into())));

@@ -83,3 +83,17 @@ fn a_client_is_held_to_its_rate_and_its_connections() {
     cluster.world.break_connections(shop, 1);
     cluster.ask(read).unwrap();
 }
+
+#[test]
+fn the_appends_of_a_run_count_against_the_rate_like_single_ones() {
+    let pki = Pki::new();
+    let mut cluster = pki.cluster(1);
+    // An append counts for a frame of 128 bytes and an answer of 40.
+    cluster.change("shop", limit(Quota::BytesPerSecond, 168 * 100));
+    cluster.enrol(&pki, "shop", &[AppendLogs], "");
+    let began = cluster.world.now();
+    for _ in 0..105 {
+        assert!(cluster.ask_all((0..10).map(|_| ClientRequest::append(P, "x"))).iter().all(Result::is_ok));
+    }
+    assert_eq!((cluster.world.now() - began) / SECOND, 10);
+}
