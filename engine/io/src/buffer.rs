@@ -15,6 +15,8 @@ use crate::arena::Arena;
 use crate::sys;
 use bytes::Bytes;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
+use std::mem::ManuallyDrop;
+use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -65,18 +67,30 @@ impl IdleBuffers {
 
     /// Keeps `region` within `bytes_max`, or as the only one. Other classes make room first, so that sizes that are no
     /// longer used do not stay.
+    #[inline(always)]
     fn keep(&mut self, class: usize, region: Region, bytes_max: usize) {
-        while self.bytes > 0 && self.bytes + region.capacity > bytes_max {
+        if self.bytes + region.capacity <= bytes_max || self.make_room(class, region.capacity, bytes_max) {
+            self.bytes += region.capacity;
+            self.classes[class].push(region);
+        }
+    }
+
+    /// Frees buffers of other classes than `class`. Returns whether `bytes` more may be kept then.
+    #[cold]
+    fn make_room(&mut self, class: usize, bytes: usize, bytes_max: usize) -> bool {
+        while self.bytes > 0 && self.bytes + bytes > bytes_max {
             let others = (0..CLASSES).filter(|other| *other != class);
             let largest = others.max_by_key(|other| self.classes[*other].len() << other);
             if largest.and_then(|largest| self.take(largest)).is_none() {
-                return;
+                return false;
             }
         }
-        self.bytes += region.capacity;
-        self.classes[class].push(region);
+        true
     }
 }
+
+/// Two ranges of a buffer.
+pub type Gaps = [Range<u32>; 2];
 
 /// Owned page-aligned memory.
 #[derive(Debug)]
@@ -87,6 +101,8 @@ struct Region {
     of_arena: bool,
     /// The slab that contains the region, or `None` for arena and heap memory. A slab is unmapped with its last region.
     slab: Option<Arc<Slab>>,
+    /// The ranges that its last user left zero.
+    zeros: Gaps,
 }
 
 /// A mapping that regions are cut from.
@@ -133,6 +149,7 @@ impl Region {
             capacity,
             of_arena: false,
             slab: None,
+            zeros: Gaps::default(),
         }
     }
 
@@ -145,6 +162,7 @@ impl Region {
                 capacity,
                 of_arena: false,
                 slab: Some(Arc::clone(&slab)),
+                zeros: Gaps::default(),
             })
         })
     }
@@ -185,20 +203,26 @@ impl BufferPool {
     /// A buffer of `bytes` bytes, rounded up to whole pages. Its content is
     /// arbitrary, but never uninitialised.
     pub fn take(&self, bytes: usize) -> AlignedBuf {
-        let len = bytes.max(1).next_multiple_of(PAGE_BYTES);
+        let len = (bytes.max(1) + (PAGE_BYTES - 1)) & !(PAGE_BYTES - 1);
         let capacity = len.next_power_of_two();
-        let region = self
-            .take_of_arena(capacity)
-            .or_else(|| class_of(capacity).and_then(|class| lock(&self.shared.idle).take(class)))
-            .or_else(|| self.take_of_new_slab(capacity))
-            .unwrap_or_else(|| Region::new(capacity));
-        self.shared.live.fetch_add(region.capacity, Ordering::Relaxed);
-        AlignedBuf { region: Some(region), len, pool: self.clone() }
+        let region = match self.take_of_arena(capacity) {
+            Some(region) => region,
+            None => class_of(capacity)
+                .and_then(|class| lock(&self.shared.idle).take(class))
+                .unwrap_or_else(|| self.allocate(capacity)),
+        };
+        self.shared.live.fetch_add(capacity, Ordering::Relaxed);
+        AlignedBuf { region: ManuallyDrop::new(region), len, pool: self.clone(), has_gaps: false }
+    }
+
+    #[cold]
+    fn allocate(&self, capacity: usize) -> Region {
+        self.take_of_new_slab(capacity).unwrap_or_else(|| Region::new(capacity))
     }
 
     fn take_of_arena(&self, capacity: usize) -> Option<Region> {
         let start = lock(self.shared.arena.as_ref()?).take(capacity)?;
-        Some(Region { start, capacity, of_arena: true, slab: None })
+        Some(Region { start, capacity, of_arena: true, slab: None, zeros: Gaps::default() })
     }
 
     /// Cuts a new slab, if the pool may keep the rest of it.
@@ -224,6 +248,7 @@ impl BufferPool {
         buffer
     }
 
+    #[inline(always)]
     fn give_back(&self, mut region: Region) {
         if region.of_arena {
             if let Some(arena) = &self.shared.arena {
@@ -251,7 +276,9 @@ fn class_of(capacity: usize) -> Option<usize> {
 /// A page-aligned buffer that is owned and may be written. Dropping it returns the memory to its pool.
 #[derive(Debug)]
 pub struct AlignedBuf {
-    region: Option<Region>,
+    region: ManuallyDrop<Region>,
+    /// Whether the region's zeros are those of this use, and so hold for the next one.
+    has_gaps: bool,
     len: usize,
     pool: BufferPool,
 }
@@ -261,22 +288,44 @@ impl AlignedBuf {
     ///
     /// # Panics
     /// If `len` is more than its length.
+    #[inline]
     pub fn truncate(&mut self, len: usize) {
         assert!(len <= self.len, "truncate only shortens");
         self.len = len;
     }
 
     /// Makes the buffer immutable. The result may be cloned and sliced freely, and keeps its alignment.
+    #[inline]
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
 
-    fn region(&self) -> &Region {
-        self.region.as_ref().expect("the region is taken only by drop")
+    /// Like [`Self::freeze`], and makes `gaps` zero. The caller must not have written to them: bytes that were in the
+    /// same gap at the memory's last use are not written again.
+    ///
+    /// # Panics
+    /// If bytes that must be written are not within the buffer.
+    #[inline]
+    pub fn freeze_with_gaps(mut self, gaps: Gaps) -> Bytes {
+        let known = std::mem::replace(&mut self.region.zeros, gaps.clone());
+        for (gap, known) in gaps.iter().zip(&known) {
+            if gap.start < known.start {
+                self[gap.start as usize..gap.end.min(known.start) as usize].fill(0);
+            }
+            if known.end < gap.end {
+                self[gap.start.max(known.end) as usize..gap.end as usize].fill(0);
+            }
+            debug_assert!(
+                self[gap.start as usize..gap.end as usize].iter().fold(0, |all, byte| all | byte) == 0
+            );
+        }
+        self.has_gaps = true;
+        self.freeze()
     }
 }
 
 impl AsRef<[u8]> for AlignedBuf {
+    #[inline]
     fn as_ref(&self) -> &[u8] {
         self
     }
@@ -284,25 +333,30 @@ impl AsRef<[u8]> for AlignedBuf {
 
 impl core::ops::Deref for AlignedBuf {
     type Target = [u8];
+    #[inline]
     fn deref(&self) -> &[u8] {
         // SAFETY: the region is owned by self, initialised at allocation, and at least `len` long.
-        unsafe { std::slice::from_raw_parts(self.region().start.as_ptr(), self.len) }
+        unsafe { std::slice::from_raw_parts(self.region.start.as_ptr(), self.len) }
     }
 }
 
 impl core::ops::DerefMut for AlignedBuf {
+    #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `deref`, and `&mut self` is the only access.
-        unsafe { std::slice::from_raw_parts_mut(self.region().start.as_ptr(), self.len) }
+        unsafe { std::slice::from_raw_parts_mut(self.region.start.as_ptr(), self.len) }
     }
 }
 
 impl Drop for AlignedBuf {
     fn drop(&mut self) {
-        if let Some(region) = self.region.take() {
-            self.pool.shared.live.fetch_sub(region.capacity, Ordering::Relaxed);
-            self.pool.give_back(region);
+        // SAFETY: this is the last use of the field.
+        let mut region = unsafe { ManuallyDrop::take(&mut self.region) };
+        if !self.has_gaps {
+            region.zeros = Gaps::default();
         }
+        self.pool.shared.live.fetch_sub(region.capacity, Ordering::Relaxed);
+        self.pool.give_back(region);
     }
 }
 
@@ -327,6 +381,24 @@ mod tests {
         drop(held);
         assert_eq!(pool.live_bytes(), 0, "what is kept for reuse is not in use");
         assert_eq!(lock(&pool.shared.idle).classes[0].len(), 8);
+    }
+
+    #[test]
+    fn gaps_are_zero_whatever_the_memory_held() {
+        let pool = BufferPool::new(PAGE_BYTES);
+        let ranges = || (0..5).flat_map(|start| (start..5).map(move |end| start..end));
+        for (first, second) in ranges().flat_map(|first| ranges().map(move |second| (first.clone(), second)))
+        {
+            pool.take(1).fill(9);
+            for gap in [first, second] {
+                let gaps = [gap.clone(), 10 - gap.end..10 - gap.start];
+                let wanted: Vec<_> =
+                    (0..10).map(|at| u8::from(!gaps.iter().any(|gap| gap.contains(&at)))).collect();
+                let mut buffer = pool.take(1);
+                (0..10).filter(|at| wanted[*at] == 1).for_each(|at| buffer[at] = 1);
+                assert_eq!(buffer.freeze_with_gaps(gaps)[..10], wanted);
+            }
+        }
     }
 
     #[test]
@@ -356,7 +428,7 @@ mod tests {
         let span = starts.last().unwrap() - starts.first().unwrap();
         assert_eq!((starts.len(), span), (held.len(), SLAB_BYTES - PAGE_BYTES), "and none overlaps another");
         assert!(
-            pool.take(2 * OF_SLAB_MAX).region().slab.is_none(),
+            pool.take(2 * OF_SLAB_MAX).region.slab.is_none(),
             "this pool may not keep the rest of a large slab"
         );
         drop(pool);
@@ -389,7 +461,7 @@ mod tests {
     fn small_buffers_of_a_busy_pool_lie_in_large_pages() {
         let pool = BufferPool::new(BUSY_IDLE_BYTES_MIN);
         let held: Vec<_> = (0..=LARGE_SLAB_BYTES / OF_SLAB_MAX).map(|_| pool.take(OF_SLAB_MAX)).collect();
-        let slabs = [held.first(), held.last()].map(|buffer| Some(buffer?.region().slab.as_ref()?.bytes));
+        let slabs = [held.first(), held.last()].map(|buffer| Some(buffer?.region.slab.as_ref()?.bytes));
         assert_eq!(slabs, [Some(SLAB_BYTES), Some(LARGE_SLAB_BYTES)]);
     }
 

@@ -460,7 +460,7 @@ impl EntryMeta {
 #[inline]
 pub const fn record_bytes(payload_len: usize, extended: bool) -> usize {
     let head = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
-    (head + payload_len + (RECORD_ALIGN - 1)) / RECORD_ALIGN * RECORD_ALIGN
+    (head + payload_len + (RECORD_ALIGN - 1)) & !(RECORD_ALIGN - 1)
 }
 
 #[inline]

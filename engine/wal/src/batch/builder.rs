@@ -7,14 +7,15 @@
 
 use crate::batch::chunk::Chunk;
 use crate::batch::frozen::{BatchIdentity, BatchLink, FrozenBatch, OffsetPieces};
-use crate::batch::layout::{RecordClass, RecordShape, measure};
+use crate::batch::headers::HeadersChecksum;
+use crate::batch::layout::{RecordClass, RecordShape, in_pages, measure};
 use crate::batch::spans::{BatchSpans, ENTRY_SPANS_MAX, EntrySpan, SPANS_MAX};
 use crate::format::{
     BATCH_HEADER_BYTES, BatchHeader, FLAG_DONE, FLAG_MARKER, FLAG_OPEN, Footer, SPAN_BYTES, footer_bytes,
 };
 use crate::index::partition::PartitionLog;
 use bytes::Bytes;
-use tidelog_io::BufferPool;
+use tidelog_io::{BufferPool, Gaps};
 use tidelog_types::limits::{APPEND_BYTES_MAX, BATCH_BYTES_MAX, PAGE_BYTES, RECORD_ALIGN};
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Lsn, PartitionId, RecordHeader, RecordKind, Ticket, checksum};
@@ -45,13 +46,12 @@ pub(crate) struct GrowingBatch {
     /// The offset of the next record, or 0 while the batch is empty.
     at: usize,
     records: u32,
-    records_crc: u32,
+    records_crc: HeadersChecksum,
     payload_bytes: u64,
     spans: BatchSpans,
     tickets: Vec<(PartitionId, Ticket)>,
     /// Empty ticket lists of earlier batches, kept for reuse.
     ticket_lists: Vec<Vec<(PartitionId, Ticket)>>,
-    footer: Vec<u8>,
     /// The size of the next first chunk.
     predicted: usize,
     /// Bytes of memory that the batch holds.
@@ -71,12 +71,11 @@ impl GrowingBatch {
             chunks: Vec::new(),
             at: 0,
             records: 0,
-            records_crc: 0,
+            records_crc: HeadersChecksum::default(),
             payload_bytes: 0,
             spans: BatchSpans::default(),
             tickets: Vec::new(),
             ticket_lists: Vec::new(),
-            footer: Vec::new(),
             predicted: 2 * PAGE_BYTES,
             held: 0,
             borrowed: 0,
@@ -102,17 +101,18 @@ impl GrowingBatch {
     }
 
     /// Whether a footer with `more` further spans still fits when the records end at `end`.
+    #[inline(always)]
     fn fits(&self, end: usize, more: usize, class: RecordClass) -> bool {
         let (spans_max, reserve) = match class {
             RecordClass::Bulk | RecordClass::Room => (ENTRY_SPANS_MAX, self.reserve),
             RecordClass::Control => (SPANS_MAX, 0),
         };
-        let footer = self.spans.footer_bytes(more).next_multiple_of(PAGE_BYTES);
-        self.spans.own().len() + more <= spans_max
-            && end.next_multiple_of(PAGE_BYTES) + footer + reserve <= self.limit
+        let footer = in_pages(self.spans.footer_bytes(more));
+        self.spans.own().len() + more <= spans_max && in_pages(end) + footer + reserve <= self.limit
     }
 
     /// Plans the placement of records of these shapes, which add at most `spans` spans. Returns `None` unless all fit.
+    #[inline(always)]
     pub(crate) fn plan(
         &self,
         shapes: impl Iterator<Item = RecordShape>,
@@ -124,17 +124,15 @@ impl GrowingBatch {
         let (end, chunk) = match self.chunks.last() {
             None => (at + bytes, Some(at + bytes - borrowed)),
             Some(chunk) if at + bytes - borrowed <= chunk.end() => (at + bytes, None),
-            Some(_) => (at.next_multiple_of(PAGE_BYTES) + bytes, Some(bytes - borrowed)),
+            Some(_) => (in_pages(at) + bytes, Some(bytes - borrowed)),
         };
         self.fits(end, spans, class).then_some(RecordPlacement { chunk })
     }
 
     /// The payload size of one record that is guaranteed to fit.
+    #[inline]
     pub(crate) fn room(&self) -> usize {
-        let used = self.at.next_multiple_of(PAGE_BYTES)
-            + self.spans.footer_bytes(1).next_multiple_of(PAGE_BYTES)
-            + self.reserve
-            + 3 * PAGE_BYTES;
+        let used = in_pages(self.at) + in_pages(self.spans.footer_bytes(1)) + self.reserve + 3 * PAGE_BYTES;
         if self.spans.own().len() < ENTRY_SPANS_MAX { self.limit.saturating_sub(used) } else { 0 }
     }
 
@@ -143,9 +141,7 @@ impl GrowingBatch {
     pub(crate) const fn room_of_empty(limit: usize) -> usize {
         let most = limit / (HEADER_BYTES + SPAN_BYTES);
         let spans = if most < SPANS_MAX { most } else { SPANS_MAX };
-        limit.saturating_sub(
-            reserve(limit) + footer_bytes(1 + spans).next_multiple_of(PAGE_BYTES) + 4 * PAGE_BYTES,
-        )
+        limit.saturating_sub(reserve(limit) + in_pages(footer_bytes(1 + spans)) + 4 * PAGE_BYTES)
     }
 
     pub(crate) fn limit(&self) -> usize {
@@ -158,19 +154,27 @@ impl GrowingBatch {
     }
 
     /// Allocates the plan's chunk. The caller must put all records of the plan next.
+    #[inline]
     pub(crate) fn begin(&mut self, plan: RecordPlacement) {
-        let Some(need) = plan.chunk else { return };
+        if let Some(need) = plan.chunk {
+            self.grow(need);
+        }
+    }
+
+    #[inline(never)]
+    fn grow(&mut self, need: usize) {
         if self.at == 0 {
             self.add_chunk(0, need.max(self.predicted));
             self.at = BATCH_HEADER_BYTES;
         } else {
-            let start = self.at.next_multiple_of(PAGE_BYTES);
+            let start = in_pages(self.at);
             self.pad(start - self.at);
             self.close_chunk();
             self.add_chunk(start, need.max((start - self.borrowed).min(CHUNK_DOUBLING_MAX)));
         }
     }
 
+    #[inline(always)]
     fn add_chunk(&mut self, start: usize, bytes: usize) {
         // Use a whole size class of the pool, which would allocate that much anyway.
         let buffer = self.pool.take(bytes.next_power_of_two());
@@ -186,6 +190,7 @@ impl GrowingBatch {
     }
 
     /// The next `bytes` bytes of the last chunk.
+    #[inline(always)]
     fn next(&mut self, bytes: usize) -> &mut [u8] {
         let at = self.at;
         self.at += bytes;
@@ -193,9 +198,10 @@ impl GrowingBatch {
     }
 
     /// Counts a record that was put, by its encoded header and the bytes of its payload.
+    #[inline(always)]
     pub(crate) fn count(&mut self, record: &[u8], payload: usize) {
         self.records += 1;
-        self.records_crc = crc32c::crc32c_append(self.records_crc, &record[..HEADER_BYTES]);
+        self.records_crc.add(record);
         self.payload_bytes += payload as u64;
     }
 
@@ -228,6 +234,7 @@ impl GrowingBatch {
     }
 
     /// Encodes a record's header, and returns its offset.
+    #[inline(always)]
     fn put_head(&mut self, header: &RecordHeader) -> usize {
         let offset = self.at;
         let head = self.next(header.head_bytes());
@@ -294,6 +301,7 @@ impl GrowingBatch {
 
     /// Copies or borrows encoded records, as `shape` says, and returns their offset. The caller must [count](Self::count)
     /// each of them. Borrowed records must begin at a multiple of 64 in memory.
+    #[inline]
     pub(crate) fn put_run(&mut self, records: &Bytes, shape: RecordShape) -> usize {
         if shape.borrowed > 0 {
             self.pad_for(records, 0);
@@ -305,6 +313,7 @@ impl GrowingBatch {
     }
 
     /// Adds an entry to the footer.
+    #[inline(always)]
     pub(crate) fn span_entry(&mut self, log: &mut PartitionLog, entry: &EntrySpan) {
         self.spans.entry(self.seq, log, entry);
     }
@@ -328,6 +337,7 @@ impl GrowingBatch {
     }
 
     /// Remembers which ticket becomes durable with this batch.
+    #[inline]
     pub(crate) fn ticket(&mut self, partition: PartitionId, log: &mut PartitionLog, ticket: Ticket) {
         assert!(ticket > log.ticket, "tickets of a replica increase: durability is told by them");
         log.ticket = ticket;
@@ -348,6 +358,7 @@ impl GrowingBatch {
     }
 
     /// Finishes the batch and begins the next one, which has no position until [`Self::place_at`] is called.
+    #[inline(always)]
     pub(crate) fn freeze(&mut self, identity: &BatchIdentity, prev: BatchLink, flags: u32) -> FrozenBatch {
         if self.at == 0 {
             let need = PAGE_BYTES + self.spans.footer_bytes(0);
@@ -357,16 +368,13 @@ impl GrowingBatch {
         let footer_len = self.spans.footer_bytes(0);
         // The footer is never in the first page, so that one unreadable page cannot erase all evidence of a batch.
         let mut footer_offset = records_end.max(PAGE_BYTES);
-        let chunk_end = self.chunks.last().map_or(0, Chunk::end);
-        if footer_offset + footer_len > chunk_end {
-            footer_offset = records_end.next_multiple_of(PAGE_BYTES);
-        }
-        self.next(footer_offset - records_end).fill(0);
-        if footer_offset + footer_len > chunk_end {
+        if footer_offset + footer_len > self.chunks.last().map_or(0, Chunk::end) {
+            footer_offset = in_pages(records_end);
+            self.next(footer_offset - records_end).fill(0);
             self.close_chunk();
             self.add_chunk(footer_offset, footer_len);
         }
-        let total = (footer_offset + footer_len).next_multiple_of(PAGE_BYTES);
+        let total = in_pages(footer_offset + footer_len);
         assert!(total <= self.limit, "a batch never runs past its segment");
 
         let header = BatchHeader {
@@ -384,7 +392,7 @@ impl GrowingBatch {
             total_len: total as u32,             // at most BATCH_BYTES_MAX
             footer_offset: footer_offset as u32, // below it
             record_count: self.records,
-            records_crc: self.records_crc,
+            records_crc: self.records_crc.take(),
             prev_crc: prev.crc,
             wall: identity.wall,
         };
@@ -392,8 +400,7 @@ impl GrowingBatch {
             flags & (FLAG_MARKER | FLAG_OPEN | FLAG_DONE) != 0 || self.records > 0,
             "a batch without records says why it is there"
         );
-        let mut head = [0; BATCH_HEADER_BYTES];
-        let crc = header.encode(&mut head);
+        let crc = header.encode(self.chunks.first_mut().expect("begun above").front());
         let footer = Footer {
             store: identity.store,
             segment_seq: identity.segment_seq,
@@ -404,18 +411,16 @@ impl GrowingBatch {
             own: Vec::new(),
             echo: Vec::new(),
         };
-        let mut encoded = std::mem::take(&mut self.footer);
-        encoded.clear();
-        footer.encode(self.spans.own(), self.spans.echo(), &mut encoded);
-        self.next(footer_len).copy_from_slice(&encoded);
-        self.footer = encoded;
-        self.next(total - footer_offset - footer_len).fill(0);
-        self.close_chunk();
-        let first = self.chunks.first_mut().expect("begun above");
-        first.front(BATCH_HEADER_BYTES).copy_from_slice(&head);
-        let count = self.chunks.iter().map(Chunk::pieces_max).sum();
+        let mut last = self.chunks.pop().expect("begun above");
+        footer.encode_into(self.spans.own(), self.spans.echo(), last.slot(footer_offset, footer_len));
+        let gaps = [last.gap(self.at, footer_offset), last.gap(footer_offset + footer_len, total)];
+        last.close(total);
+        let count = self.chunks.iter().map(Chunk::pieces_max).sum::<usize>() + last.pieces_max();
         let (mut pages, mut pieces) = (Vec::with_capacity(count), OffsetPieces::with_capacity(count));
-        self.chunks.drain(..).for_each(|chunk| chunk.freeze(&mut pages, &mut pieces));
+        if !self.chunks.is_empty() {
+            self.chunks.drain(..).for_each(|chunk| chunk.freeze(Gaps::default(), &mut pages, &mut pieces));
+        }
+        last.freeze(gaps, &mut pages, &mut pieces);
 
         let frozen = FrozenBatch {
             link: BatchLink { lsn: self.lsn, crc, seq: self.seq },
@@ -434,7 +439,6 @@ impl GrowingBatch {
         self.limit = 0;
         self.at = 0;
         self.records = 0;
-        self.records_crc = 0;
         self.payload_bytes = 0;
         (self.held, self.borrowed) = (0, 0);
         frozen
@@ -451,7 +455,7 @@ impl GrowingBatch {
 const fn reserve(limit: usize) -> usize {
     let part = limit / 16;
     let part = if part < CONTROL_BYTES_MAX { part } else { CONTROL_BYTES_MAX };
-    part.next_multiple_of(PAGE_BYTES)
+    in_pages(part)
 }
 
 const _: () = assert!(

@@ -5,8 +5,8 @@
 
 use crate::batch::frozen::OffsetPieces;
 use crate::batch::layout::whole_pages;
-use bytes::Bytes;
-use tidelog_io::{AlignedBuf, PIECES_MAX};
+use bytes::{Buf, Bytes};
+use tidelog_io::{AlignedBuf, Gaps, PIECES_MAX};
 use tidelog_types::limits::{BATCH_BYTES_MAX, LARGE_PAYLOAD_BYTES, PAGE_BYTES};
 
 const _: () = assert!(
@@ -41,9 +41,15 @@ impl Chunk {
         &mut self.buffer[at - self.start - self.borrowed..][..len]
     }
 
-    /// The first `len` bytes.
-    pub(super) fn front(&mut self, len: usize) -> &mut [u8] {
-        &mut self.buffer[..len]
+    /// The range of the buffer for the offsets `from .. to`, which lie behind everything that is borrowed.
+    pub(super) fn gap(&self, from: usize, to: usize) -> core::ops::Range<u32> {
+        let shift = self.start + self.borrowed;
+        (from - shift) as u32..(to - shift) as u32 // within a batch
+    }
+
+    /// The first `N` bytes.
+    pub(super) fn front<const N: usize>(&mut self) -> &mut [u8; N] {
+        self.buffer.first_chunk_mut().expect("a chunk has a page")
     }
 
     /// Borrows the whole pages of `bytes`, and copies the rest.
@@ -57,6 +63,7 @@ impl Chunk {
     }
 
     /// Ends the chunk at `at`.
+    #[inline]
     pub(super) fn close(&mut self, at: usize) {
         assert!(at.is_multiple_of(PAGE_BYTES) && at <= self.end(), "chunks end at pages");
         self.buffer.truncate(at - self.start - self.borrowed);
@@ -68,13 +75,14 @@ impl Chunk {
     }
 
     /// Appends the chunk's bytes to two lists. `pages` is divided at pages, for the disk. `pieces` is divided only
-    /// before and after borrowed bytes, for readers, and has the offset of each piece.
-    pub(super) fn freeze(self, pages: &mut Vec<Bytes>, pieces: &mut OffsetPieces) {
-        let own = self.buffer.freeze();
+    /// before and after borrowed bytes, for readers, and has the offset of each piece. The unwritten `gaps` become zero.
+    #[inline(always)]
+    pub(super) fn freeze(self, gaps: Gaps, pages: &mut Vec<Bytes>, pieces: &mut OffsetPieces) {
+        let mut own = self.buffer.freeze_with_gaps(gaps);
         // The bytes of `own` that each list has, and the offset that its first byte would have without further loans.
         let (mut written, mut read, mut start) = (0, 0, self.start);
-        for (at, bytes) in self.loans {
-            let (whole, place) = (whole_pages(&bytes), at - start);
+        for &(at, ref bytes) in &self.loans {
+            let (whole, place) = (whole_pages(bytes), at - start);
             let parts = [own.slice(written..place + whole.start), bytes.slice(whole.clone())];
             pages.extend(parts.into_iter().filter(|part| !part.is_empty()));
             if read < place {
@@ -82,13 +90,14 @@ impl Chunk {
             }
             (written, read) = (place + whole.start, place + bytes.len() - whole.len());
             start += whole.len();
-            pieces.push((at, bytes));
+            pieces.push((at, bytes.clone()));
         }
         if written < own.len() {
             pages.push(own.slice(written..));
         }
         if read < own.len() {
-            pieces.push((start + read, own.slice(read..)));
+            own.advance(read);
+            pieces.push((start + read, own));
         }
     }
 }

@@ -21,12 +21,17 @@ impl RecordShape {
         RecordShape { head: header.head_bytes(), payload: header.payload_len as usize, borrowed: 0 }
     }
     pub(crate) const fn bytes(self) -> usize {
-        (self.head + self.payload).next_multiple_of(RECORD_ALIGN)
+        (self.head + self.payload + (RECORD_ALIGN - 1)) & !(RECORD_ALIGN - 1)
     }
     /// The most bytes that it takes in a batch. Padding moves borrowed pages to pages of the batch.
     const fn bytes_max(self) -> usize {
         self.bytes() + if self.borrowed > 0 { PAGE_BYTES } else { 0 }
     }
+}
+
+/// Rounds `bytes` up to whole pages. Unlike `next_multiple_of`, this needs no branch.
+pub(crate) const fn in_pages(bytes: usize) -> usize {
+    (bytes + (PAGE_BYTES - 1)) & !(PAGE_BYTES - 1)
 }
 
 /// The range of `bytes` that consists of whole pages of memory.

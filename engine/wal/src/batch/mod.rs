@@ -3,5 +3,6 @@
 pub(crate) mod builder;
 mod chunk;
 pub(crate) mod frozen;
+mod headers;
 pub(crate) mod layout;
 pub(crate) mod spans;

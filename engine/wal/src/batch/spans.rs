@@ -60,10 +60,11 @@ impl BatchSpans {
 
     /// Length of the footer with `more` further spans.
     pub(crate) fn footer_bytes(&self, more: usize) -> usize {
-        footer_bytes(self.own.len() + more + self.echo.len())
+        footer_bytes(self.own.len() + self.echo.len() + more)
     }
 
     /// Adds an entry of the batch with number `seq`.
+    #[inline(always)]
     pub(crate) fn entry(&mut self, seq: u64, log: &mut PartitionLog, entry: &EntrySpan) {
         let (of, at) = log.footer_span;
         let is_apart =

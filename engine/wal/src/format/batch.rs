@@ -65,6 +65,7 @@ pub struct BatchHeader {
 
 impl BatchHeader {
     /// Encodes the header and returns its checksum. The field `crc` is ignored.
+    #[inline]
     pub fn encode(&self, out: &mut [u8; BATCH_HEADER_BYTES]) -> u32 {
         let mut b = &mut out[..];
         b.put_slice(&BATCH_MAGIC);
@@ -92,7 +93,7 @@ impl BatchHeader {
         b.put_slice(&self.wall.0.to_le_bytes());
         b.put_slice(&self.older_checkpoint.0.to_le_bytes());
         b.put_slice(&[0; 8]);
-        let crc = crc32c::crc32c(&out[8..]);
+        let crc = tidelog_types::checksum(&out[8..]);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         crc
     }

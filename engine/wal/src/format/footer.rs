@@ -1,6 +1,7 @@
 //! The footer, which lists the contents of its batch and of the previous batch. `docs/formats/batch.md`.
 
 use super::{Fields, FormatError, check};
+use bytes::BufMut;
 use tidelog_types::limits::BATCH_BYTES_MAX;
 use tidelog_types::{Generation, Incarnation, Index, Lsn, PartitionId, RecordKind};
 
@@ -47,14 +48,14 @@ impl Span {
         Index(self.a.0.saturating_add(self.count.saturating_sub(1) as u64))
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.partition.0.to_le_bytes());
-        out.extend_from_slice(&self.generation.0.to_le_bytes());
-        out.extend_from_slice(&self.a.0.to_le_bytes());
-        out.extend_from_slice(&self.count.to_le_bytes());
-        out.extend_from_slice(&self.offset.to_le_bytes());
-        out.push(self.kind.code());
-        out.extend_from_slice(&[0; 7]);
+    fn encode(&self, out: &mut [u8; SPAN_BYTES]) {
+        let mut out = &mut out[..];
+        out.put_slice(&self.partition.0.to_le_bytes());
+        out.put_slice(&self.generation.0.to_le_bytes());
+        out.put_slice(&self.a.0.to_le_bytes());
+        out.put_slice(&self.count.to_le_bytes());
+        out.put_slice(&self.offset.to_le_bytes());
+        out.put_slice(&u64::from(self.kind.code()).to_le_bytes());
     }
 
     fn decode(fields: &mut Fields<'_>) -> Result<Span, FormatError> {
@@ -103,21 +104,29 @@ impl Footer {
     /// The spans come as slices of their own so that a writer need not build a [`Footer`].
     pub fn encode(&self, own: &[Span], echo: &[Span], out: &mut Vec<u8>) {
         let start = out.len();
-        out.extend_from_slice(&FOOTER_MAGIC);
-        out.extend_from_slice(&[0; 4]);
+        out.resize(start + footer_bytes(own.len() + echo.len()), 0);
+        self.encode_into(own, echo, &mut out[start..]);
+    }
+
+    /// Encodes the footer into `bytes`, which have exactly its length.
+    #[inline(always)]
+    pub(crate) fn encode_into(&self, own: &[Span], echo: &[Span], bytes: &mut [u8]) {
+        let (mut out, spans) = bytes.split_at_mut(FOOTER_BYTES);
+        out.put_slice(&FOOTER_MAGIC);
+        out.put_slice(&[0; 4]);
         for field in [self.store.0, self.segment_seq, self.lsn.0, self.batch_seq] {
-            out.extend_from_slice(&field.to_le_bytes());
+            out.put_slice(&field.to_le_bytes());
         }
-        out.extend_from_slice(&(own.len() as u32).to_le_bytes());
-        out.extend_from_slice(&(echo.len() as u32).to_le_bytes());
-        out.extend_from_slice(&self.echo_batch_seq.to_le_bytes());
-        out.extend_from_slice(&self.header_crc.to_le_bytes());
-        out.extend_from_slice(&[0; 4]);
-        for span in own.iter().chain(echo) {
-            span.encode(out);
-        }
-        let crc = crc32c::crc32c(&out[start + 8..]);
-        out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
+        out.put_slice(&(own.len() as u32).to_le_bytes());
+        out.put_slice(&(echo.len() as u32).to_le_bytes());
+        out.put_slice(&self.echo_batch_seq.to_le_bytes());
+        out.put_slice(&self.header_crc.to_le_bytes());
+        out.put_slice(&[0; 4]);
+        let (of_own, of_echo) = spans.as_chunks_mut().0.split_at_mut(own.len());
+        own.iter().zip(of_own).for_each(|(span, out)| span.encode(out));
+        echo.iter().zip(of_echo).for_each(|(span, out)| span.encode(out));
+        let crc = tidelog_types::checksum(&bytes[8..]);
+        bytes[4..8].copy_from_slice(&crc.to_le_bytes());
     }
 
     /// Decodes and verifies a footer at the start of `bytes`. The caller checks that it belongs at this position.

@@ -65,6 +65,7 @@ pub(crate) struct PartitionLog {
 impl PartitionLog {
     /// Adds an entry of `bytes` bytes at `lsn`, in the batch at `batch`. Indexes must arrive in order. `before` has the
     /// entry's own offset and timestamp.
+    #[inline(always)]
     pub(crate) fn note(
         &mut self,
         position: Position,
@@ -134,6 +135,7 @@ impl PartitionLog {
     }
 
     /// Extends the span before list position `at` with the entry, if allowed. Returns whether it did.
+    #[inline(always)]
     fn grow(&mut self, at: usize, position: Position, lsn: Lsn, bytes: u32, batch: Lsn) -> bool {
         if let Some(span) = at.checked_sub(1).and_then(|at| self.spans.get_mut(at))
             && span.generation == position.generation
@@ -352,6 +354,7 @@ impl PartitionLog {
     }
 
     /// Locates the entry at `index`. Returns `None` if it is not in the log.
+    #[inline]
     pub(crate) fn find(&self, index: Index) -> Option<EntryLocation> {
         if index < self.low_water || index > self.last.index || index == Index::ZERO {
             return None;
@@ -379,6 +382,7 @@ impl PartitionLog {
         Some(EntryLocation::Segment { segment, last })
     }
 
+    #[inline]
     pub(crate) fn span(&self, at: usize) -> Option<&LookupSpan> {
         self.spans.get(at)
     }

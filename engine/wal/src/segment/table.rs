@@ -181,11 +181,13 @@ impl SegmentTable {
     }
 
     /// Records that the batches of a segment end at `end`.
+    #[inline]
     pub(crate) fn set_written(&mut self, end: Lsn) {
-        if let Some((_, file)) = self.by_base.range_mut(..end).next_back().filter(|(_, file)| end <= file.end)
-        {
-            file.written = end;
-        }
+        change_at(&mut self.by_base, Lsn(end.0.saturating_sub(1)), |base, file| {
+            if base < end && end <= file.end {
+                file.written = end;
+            }
+        });
     }
 
     pub(crate) fn usage(&mut self, base: Lsn) -> Option<&mut SegmentUsage> {
@@ -261,14 +263,27 @@ impl SegmentTable {
     }
 }
 
+/// Changes the last segment that begins at or before `lsn`. That is mostly the newest one, which needs no search.
+#[inline(always)]
+fn change_at(by_base: &mut BTreeMap<Lsn, SegmentFile>, lsn: Lsn, change: impl FnOnce(Lsn, &mut SegmentFile)) {
+    let found = match by_base.last_entry() {
+        Some(newest) if *newest.key() <= lsn => Some((*newest.key(), newest.into_mut())),
+        _ => by_base.range_mut(..=lsn).next_back().map(|(base, file)| (*base, file)),
+    };
+    if let Some((base, file)) = found {
+        change(base, file);
+    }
+}
+
 impl SegmentRefCounts for SegmentTable {
+    #[inline]
     fn hold(&mut self, lsn: Lsn) {
-        if let Some((base, file)) = self.by_base.range_mut(..=lsn).next_back() {
+        change_at(&mut self.by_base, lsn, |base, file| {
             file.holds += 1;
             if file.holds == 1 {
-                self.dead.remove(base);
+                self.dead.remove(&base);
             }
-        }
+        });
     }
 
     fn release_hold(&mut self, lsn: Lsn) {

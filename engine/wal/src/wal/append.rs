@@ -13,7 +13,7 @@ use crate::wal::Wal;
 use crate::wal::wal_core::records_in;
 use bytes::Bytes;
 use tidelog_types::limits::{LARGE_PAYLOAD_BYTES, PAGE_BYTES, PAYLOAD_BYTES_MAX, RECORD_ALIGN};
-use tidelog_types::record::HEADER_BYTES;
+use tidelog_types::record::TrustedHeader;
 use tidelog_types::{
     EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, RecordKind, Ticket,
 };
@@ -47,6 +47,7 @@ impl Wal {
     ///
     /// # Panics
     /// As [`Self::append_entry`].
+    #[inline]
     pub fn append_entry_in_place(
         &mut self,
         ticket: Ticket,
@@ -130,6 +131,7 @@ impl Wal {
     /// # Panics
     /// If the entries do not follow the partition's last one or do not match `metas`, their generation is above that of
     /// the hard state, or the ticket does not rise.
+    #[inline]
     pub fn append_records(
         &mut self,
         ticket: Ticket,
@@ -168,10 +170,11 @@ impl Wal {
     ) -> Result<(), Busy> {
         let core = &mut self.core;
         assert!(!metas.is_empty(), "an append has entries");
-        let bare = metas
-            .iter()
-            .zip(RawRecords(records))
-            .all(|(meta, raw)| class_of(meta.kind, raw.shape.payload) == RecordClass::Control);
+        let mut rest = &records[..];
+        let bare = metas.iter().all(|meta| {
+            meta.kind.has_reserved_space()
+                && class_of(meta.kind, next_record(&mut rest).0.payload().len()) == RecordClass::Control
+        });
         // Entries without payload may use the batch's reserve, within the same bound as all control records.
         let class = if bare { RecordClass::Control } else { class };
         core.admit_entries(class)?;
@@ -189,30 +192,28 @@ impl Wal {
         core.growing.begin(plan);
         let lsn = core.growing.lsn;
         let start = core.growing.put_run(records, shape);
-        let mut raw = RawRecords(records);
+        let mut rest = &records[..];
         for meta in metas {
-            let at = records.len() - raw.0.len();
-            let record = raw.next().expect("there are as many records as metas");
-            assert!(
-                record.partition == partition.0
-                    && record.index == meta.position.index.0
-                    && record.generation == meta.position.generation.0,
-                "the metas are the records'"
-            );
+            let at = records.len() - rest.len();
+            let (header, record) = next_record(&mut rest);
+            let payload = header.payload();
+            assert!(header.is_entry_at(partition, meta.position), "the metas are the records'");
             follows(log, meta.position, meta.prev_generation);
-            core.growing.count(record.bytes, record.shape.payload);
+            core.growing.count(record, payload.len());
             let offset = start + at;
             let place = lsn.plus(offset as u64);
             let before = Boundary { offset: meta.offset, time: meta.timestamp };
-            log.note(meta.position, before, place, record.bytes.len() as u32, lsn, &mut core.files);
+            log.note(meta.position, before, place, record.len() as u32, lsn, &mut core.files);
             let (generation, index) = (meta.position.generation, meta.position.index);
             let span = EntrySpan { partition, generation, index, offset, kind: meta.kind };
             core.growing.span_entry(log, &span);
-            let payload = at + record.shape.head..at + record.shape.head + record.shape.payload;
-            let borrowed = payload.end.min(pages.end).saturating_sub(payload.start.max(pages.start));
-            core.stats.copied_bytes += (payload.len() - borrowed) as u64;
+            core.stats.copied_bytes += payload.len() as u64;
+            if borrows {
+                let borrowed = (at + payload.start).max(pages.start)..(at + payload.end).min(pages.end);
+                core.stats.copied_bytes -= borrowed.len() as u64;
+            }
         }
-        assert!(raw.0.is_empty(), "there are as many metas as records");
+        assert!(rest.is_empty(), "there are as many metas as records");
         core.growing.ticket(partition, log, ticket);
         Ok(())
     }
@@ -644,6 +645,7 @@ impl Wal {
     }
 
     /// The payload size of one entry that is guaranteed to fit the growing batch.
+    #[inline]
     pub fn room(&self) -> usize {
         self.core.room()
     }
@@ -704,6 +706,7 @@ fn refuse_oversized(bytes: usize) -> Result<(), Busy> {
 }
 
 /// Asserts that an entry follows the last one, in a generation that the hard state has reached.
+#[inline(always)]
 fn follows(log: &PartitionLog, position: Position, prev_generation: Generation) {
     assert_eq!(
         position.index,
@@ -718,34 +721,10 @@ fn follows(log: &PartitionLog, position: Position, prev_generation: Generation) 
     );
 }
 
-/// Walks over records that were verified already.
-#[derive(Clone)]
-struct RawRecords<'a>(&'a [u8]);
-
-struct RawRecord<'a> {
-    bytes: &'a [u8],
-    shape: RecordShape,
-    partition: u64,
-    index: u64,
-    generation: u64,
-}
-
-impl<'a> RawRecords<'a> {
-    fn u64(&self, at: usize) -> Option<u64> {
-        Some(u64::from_le_bytes(*self.0.get(at..)?.first_chunk()?))
-    }
-}
-
-impl<'a> Iterator for RawRecords<'a> {
-    type Item = RawRecord<'a>;
-    fn next(&mut self) -> Option<RawRecord<'a>> {
-        let payload = u32::from_le_bytes(*self.0.get(8..)?.first_chunk()?) as usize;
-        let extended = *self.0.get(14)? != 0; // every flag needs the extension
-        let head = HEADER_BYTES * if extended { 2 } else { 1 };
-        let shape = RecordShape { head, payload, borrowed: 0 };
-        let (partition, index, generation) = (self.u64(16)?, self.u64(24)?, self.u64(32)?);
-        let (bytes, rest) = self.0.split_at_checked(shape.bytes())?;
-        self.0 = rest;
-        Some(RawRecord { bytes, shape, partition, index, generation })
-    }
+/// Takes the first record off `records`, which were verified already.
+#[inline(always)]
+fn next_record<'a>(records: &mut &'a [u8]) -> (TrustedHeader<'a>, &'a [u8]) {
+    let record = TrustedHeader::at(records)
+        .and_then(|header| Some((header, records.split_off(..header.record_bytes())?)));
+    record.expect("there are as many records as metas")
 }

@@ -258,7 +258,9 @@ impl Wal {
                 PendingOp::Closing => {}
             }
         }
-        events.append(&mut self.core.events);
+        if !self.core.events.is_empty() {
+            events.append(&mut self.core.events);
+        }
     }
 
     /// Checks that the active segment was not deleted, at most once a second. The kernel would go on accepting writes and
@@ -461,6 +463,7 @@ impl Wal {
     }
 
     /// Finishes the growing batch; returns it with its write.
+    #[inline(always)]
     pub(crate) fn freeze(&mut self, flags: u32) -> (FrozenBatch, Op) {
         let named = self.checkpoints.named();
         let (mut frozen, op) = self.core.freeze(named, flags);
@@ -478,7 +481,9 @@ impl Wal {
         self.proven = flags & FLAG_MARKER != 0;
         self.check_segment(io);
         self.core.submit(io, PendingOp::Batch(seq), op);
-        self.resume_reads(io);
+        if self.reader.has_waiting() {
+            self.resume_reads(io);
+        }
     }
 
     /// Writes a batch that is empty or holds only hints, to prove the batches before it. Returns `false` if there is no
@@ -509,6 +514,7 @@ impl Wal {
         }
     }
 
+    #[cold]
     fn made(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
         let core = &mut self.core;
         if core.failed {
@@ -536,8 +542,8 @@ impl Wal {
         if core.failed {
             return;
         }
-        let Some(lsn) = core.writes.position(seq) else { return };
         if let Err(mut error) = result {
+            let Some(lsn) = core.writes.position(seq) else { return };
             // A short write means a full disk if the file system reports almost no free space.
             let scarce = core.space.is_below(core.options.segment_bytes);
             if error.kind == IoErrorKind::ShortWrite && scarce {
@@ -547,7 +553,9 @@ impl Wal {
             let file = core.files.get(base).map(|f| f.path.clone()).unwrap_or_default();
             return self.fail(WalError { file, offset: lsn.0 - base.0, what: "writing a batch", error });
         }
-        core.writes.succeeded(seq, core.clock.now);
+        if !core.writes.succeeded(seq, core.clock.now) {
+            return;
+        }
         core.stats.syncs += 1;
         while let Some(batch) = core.writes.next_durable() {
             assert!(batch.end > core.durable, "batches become durable in order");
@@ -566,7 +574,7 @@ impl Wal {
         if !core.has_background_room(RecordClass::Bulk) && !core.is_tight() {
             core.slow.note_no_segment();
         }
-        if self.summaries.settle(core) {
+        if self.summaries.is_writing() && self.summaries.settle(core) {
             self.scrubber.note_rewritten();
         }
         if self.core.is_idle() {
@@ -574,6 +582,7 @@ impl Wal {
         }
     }
 
+    #[cold]
     fn fail(&mut self, error: WalError) {
         if error.error.kind == IoErrorKind::NoSpace {
             tracing::warn!(%error, "no space for a batch: what of it is on the disk is not known, so the WAL is opened again");

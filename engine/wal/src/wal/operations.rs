@@ -2,7 +2,6 @@
 
 use super::read::job::{ReadJob, ReadPurpose};
 use super::slow::SlowCause;
-use std::collections::BTreeMap;
 use tidelog_io::{FileId, IoTag};
 
 /// The kind of an operation, which decides how its completion is handled.
@@ -56,27 +55,30 @@ impl PendingOp {
 /// The operations in flight, by token.
 #[derive(Debug)]
 pub(super) struct Operations {
-    pending: BTreeMap<u64, PendingOp>,
+    /// In no order. There are few, because reads are bounded.
+    pending: Vec<(u64, PendingOp)>,
     next: u64,
 }
 
 impl Operations {
     /// Tokens include the epoch, so that those of an earlier epoch on the same ring are never mistaken for these.
     pub(super) fn new(epoch: u64) -> Operations {
-        Operations { pending: BTreeMap::new(), next: (epoch & 0xffff) << 40 }
+        Operations { pending: Vec::new(), next: (epoch & 0xffff) << 40 }
     }
 
     /// Registers an operation that is about to be submitted, and returns its token.
+    #[inline]
     pub(super) fn begin(&mut self, pending: PendingOp) -> IoTag {
         let value = self.next;
         self.next += 1;
-        self.pending.insert(value, pending);
+        self.pending.push((value, pending));
         IoTag::wal(value)
     }
 
     /// Removes and returns the operation of a completed token, or `None` if it is not one of this WAL's.
     pub(super) fn end(&mut self, tag: u64) -> Option<PendingOp> {
-        self.pending.remove(&tag)
+        let at = self.pending.iter().rposition(|(token, _)| *token == tag)?;
+        Some(self.pending.swap_remove(at).1)
     }
 
     pub(super) const fn next_token(&self) -> u64 {
@@ -84,7 +86,7 @@ impl Operations {
     }
 
     pub(super) fn has(&self, tag: u64) -> bool {
-        self.pending.contains_key(&tag)
+        self.pending.iter().any(|(token, _)| *token == tag)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -93,18 +95,18 @@ impl Operations {
 
     /// Whether all operations in flight are reads.
     pub(super) fn are_reads(&self) -> bool {
-        self.pending.values().all(PendingOp::is_read)
+        self.pending.iter().all(|(_, pending)| pending.is_read())
     }
 
     /// The number of operations in flight that may change the disk.
     pub(super) fn changes(&self) -> usize {
-        self.pending.values().filter(|pending| !pending.is_read()).count()
+        self.pending.iter().filter(|(_, pending)| !pending.is_read()).count()
     }
 
     /// Forgets the reads; returns how many operations there were, if any of them was a read.
     pub(super) fn abandon_reads(&mut self) -> Option<usize> {
         let before = self.pending.len();
-        self.pending.retain(|_, pending| !pending.is_read());
+        self.pending.retain(|(_, pending)| !pending.is_read());
         (self.pending.len() < before).then_some(before)
     }
 

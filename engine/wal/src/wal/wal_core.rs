@@ -145,6 +145,7 @@ impl WalCore {
         self.growing.is_empty() && self.writes.is_empty()
     }
 
+    #[inline(always)]
     pub(super) fn submit(&mut self, io: &mut dyn Io, pending: PendingOp, op: Op) {
         self.note_work(&pending);
         let tag = self.operations.begin(pending);
@@ -152,6 +153,7 @@ impl WalCore {
     }
 
     /// Notes an operation that begins or ends, because it may delay a batch, or make work for housekeeping.
+    #[inline(always)]
     pub(super) fn note_work(&mut self, pending: &PendingOp) {
         if !matches!(pending, PendingOp::Batch(_)) {
             self.rest.end();
@@ -203,19 +205,26 @@ impl WalCore {
     }
 
     /// The payload size of one entry that is guaranteed to fit the growing batch.
+    #[inline]
     pub(super) fn room(&self) -> usize {
         if self.is_full() { 0 } else { self.room_of(RecordClass::Bulk) }
     }
 
     /// The guaranteed room for a class of records, even while entries are refused for a full disk.
+    #[inline]
     pub(super) fn room_of(&self, class: RecordClass) -> usize {
         if self.failed {
             return 0;
         }
-        if self.growing.is_empty() && self.may_roll(class) {
-            return self.message_bytes_max().max(self.growing.room());
+        let room = self.growing.room();
+        // A roll gains nothing while the segment has room for a batch of any size.
+        if self.growing.limit() < self.options.batch_bytes_max
+            && self.growing.is_empty()
+            && self.may_roll(class)
+        {
+            return self.message_bytes_max().max(room);
         }
-        self.growing.room()
+        room
     }
 
     /// The record bytes that are guaranteed to fit an empty batch, whatever the previous batch held.
@@ -224,6 +233,7 @@ impl WalCore {
     }
 
     /// Plans a placement in the growing batch. An empty batch rolls to the next segment if this one is full.
+    #[inline(always)]
     pub(super) fn place(
         &mut self,
         shapes: impl Iterator<Item = RecordShape> + Clone,
@@ -235,6 +245,7 @@ impl WalCore {
 
     /// Like [`Self::place`], with one class for the last bytes of the batch and another one,
     /// `roll`, for the next segment.
+    #[inline(always)]
     pub(super) fn place_rolling(
         &mut self,
         shapes: impl Iterator<Item = RecordShape> + Clone,
@@ -245,6 +256,17 @@ impl WalCore {
         if let Some(plan) = self.growing.plan(shapes.clone(), spans, class) {
             return Ok(plan);
         }
+        self.place_in_next_segment(shapes, spans, class, roll)
+    }
+
+    #[cold]
+    fn place_in_next_segment(
+        &mut self,
+        shapes: impl Iterator<Item = RecordShape>,
+        spans: usize,
+        class: RecordClass,
+        roll: RecordClass,
+    ) -> Result<RecordPlacement, Busy> {
         let mut why = BusyWhy::Batch;
         if self.growing.is_empty() && self.growing.limit() < self.options.batch_bytes_max {
             if self.may_roll(roll) && self.roll() {
@@ -283,6 +305,7 @@ impl WalCore {
     }
 
     /// Finishes the growing batch, whose header names `checkpoints`; returns it with its write.
+    #[inline(always)]
     pub(super) fn freeze(&mut self, checkpoints: (Lsn, Lsn), flags: u32) -> (FrozenBatch, Op) {
         let identity = BatchIdentity {
             store: self.options.store,

@@ -25,8 +25,8 @@ pub(super) struct BatchWrites {
     in_flight: VecDeque<BatchWrite>,
     /// The time of the turn in which the growing batch got its first record.
     growing_since: Option<Monotonic>,
-    /// Duration of the write that completed last.
-    last: Duration,
+    /// Nanoseconds of the write that completed last.
+    last: u64,
 }
 
 impl BatchWrites {
@@ -40,8 +40,9 @@ impl BatchWrites {
         self.in_flight.len()
     }
 
+    #[inline]
     pub(super) const fn last(&self) -> Duration {
-        self.last
+        Duration::from_nanos(self.last)
     }
 
     /// The time since which the oldest record that is not durable has waited.
@@ -57,6 +58,7 @@ impl BatchWrites {
     }
 
     /// Registers a submitted batch. Returns whether it carries a ticket.
+    #[inline(always)]
     pub(super) fn submitted(&mut self, frozen: FrozenBatch, now: Monotonic) -> bool {
         let awaited = !frozen.tickets.is_empty();
         self.in_flight.push_back(BatchWrite {
@@ -71,17 +73,23 @@ impl BatchWrites {
         awaited
     }
 
-    /// The position of batch number `seq`, if it is in flight.
-    pub(super) fn position(&self, seq: u64) -> Option<Lsn> {
-        self.in_flight.iter().find(|write| write.seq == seq).map(|write| write.lsn)
+    /// The write of batch number `seq`, if it is in flight. The numbers have no gaps.
+    fn find(&mut self, seq: u64) -> Option<&mut BatchWrite> {
+        let at = seq.checked_sub(self.in_flight.front()?.seq)?;
+        self.in_flight.get_mut(at as usize).filter(|write| write.seq == seq)
     }
 
-    /// Marks the write of batch number `seq` as successful.
-    pub(super) fn succeeded(&mut self, seq: u64, now: Monotonic) {
-        if let Some(write) = self.in_flight.iter_mut().find(|write| write.seq == seq) {
-            write.done = true;
-            self.last = now.since(write.submitted);
-        }
+    /// The position of batch number `seq`, if it is in flight.
+    pub(super) fn position(&mut self, seq: u64) -> Option<Lsn> {
+        self.find(seq).map(|write| write.lsn)
+    }
+
+    /// Marks the write of batch number `seq` as successful. Returns whether it was in flight.
+    pub(super) fn succeeded(&mut self, seq: u64, now: Monotonic) -> bool {
+        let Some(write) = self.find(seq) else { return false };
+        write.done = true;
+        self.last = now.0.saturating_sub(write.submitted.0);
+        true
     }
 
     /// Removes and returns the oldest batch if its write has succeeded. It and all before it are then durable.

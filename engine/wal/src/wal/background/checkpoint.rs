@@ -347,6 +347,7 @@ impl Checkpoints {
     }
 
     /// Checks a record that was read back. Returns `true` if it was the last one, which makes the checkpoint valid.
+    #[cold]
     pub(crate) fn verified(
         &mut self,
         core: &mut WalCore,

@@ -226,6 +226,7 @@ impl Summaries {
     }
 
     /// Begins to release the spans if the written summary is durable. Returns `true` if it replaced a damaged one.
+    #[cold]
     pub(crate) fn settle(&mut self, core: &mut WalCore) -> bool {
         let durable = core.durable_seq;
         let Some(written) = self.writing.take_if(|w| w.left.is_empty() && durable >= w.seq) else {

@@ -75,6 +75,10 @@ impl WalReader {
         self.under_way() >= READS_MAX / 2
     }
 
+    pub(crate) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     /// Reads in flight, and those that wait.
     pub(super) fn under_way(&self) -> usize {
         self.in_flight + self.waiting.len()
@@ -86,6 +90,7 @@ impl WalReader {
     }
 
     /// Caches the pieces of a finished batch. Batches that end at or before `durable` may be evicted for it.
+    #[inline(always)]
     pub(crate) fn keep(&mut self, frozen: &mut FrozenBatch, durable: Lsn, now: Monotonic) {
         self.extents.evict_if_idle(now);
         self.tail.insert(frozen, durable, self.extents.held());
@@ -148,6 +153,7 @@ impl WalReader {
     }
 
     /// See [`Wal::cached`].
+    #[inline]
     pub(super) fn cached(
         &self,
         core: &WalCore,
@@ -175,12 +181,12 @@ impl WalReader {
                 Some(Some(index)) => reached = Some(index),
                 _ => break,
             }
-            if reached < Some(span.last().min(last)) {
+            if reached < Some(span.last()) || reached == Some(last) {
                 break;
             }
             at += 1;
         }
-        let prev_generation = RecordHeader::decode(gather.pieces.first()?).ok()?.prev_generation;
+        let prev_generation = record::TrustedHeader::at(gather.pieces.first()?)?.prev_generation()?;
         Some(RecordRun {
             first,
             last: reached?,
@@ -465,6 +471,7 @@ impl Wal {
         self.core.submit(io, PendingOp::Read(Box::new(job)), op);
     }
 
+    #[inline(never)]
     pub(crate) fn opened_for_read(&mut self, io: &mut dyn Io, job: ReadJob, result: Result<Output, IoError>) {
         match result {
             Ok(Output::Opened { file, .. }) => {
@@ -503,6 +510,7 @@ impl Wal {
         }
     }
 
+    #[inline(never)]
     pub(crate) fn read_done(&mut self, io: &mut dyn Io, mut job: ReadJob, result: Result<Output, IoError>) {
         // Retry, so that a transient error does not count as damage, after which a single voter would take no appends.
         let failed = result.as_ref().is_err_and(|e| e.kind == tidelog_io::IoErrorKind::Device);

@@ -8,7 +8,8 @@ use crate::index::span::LookupSpan;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog_io::Pieces;
-use tidelog_types::{Index, Lsn, PartitionId, RecordHeader};
+use tidelog_types::record::TrustedHeader;
+use tidelog_types::{Index, Lsn, PartitionId, Position};
 
 #[derive(Debug)]
 struct CachedBatch {
@@ -46,6 +47,7 @@ impl TailCache {
 
     /// Inserts a batch. Batches that end at or before `durable` may be evicted. `others` is the part of the budget that
     /// other caches use.
+    #[inline(always)]
     pub(crate) fn insert(&mut self, frozen: &mut FrozenBatch, durable: Lsn, others: usize) {
         self.held += frozen.held;
         self.batches.push_back(CachedBatch {
@@ -64,8 +66,12 @@ impl TailCache {
     }
 
     fn batch(&self, lsn: Lsn) -> Option<&CachedBatch> {
-        let at = self.batches.partition_point(|b| b.lsn <= lsn).checked_sub(1)?;
-        self.batches.get(at).filter(|b| lsn < b.end)
+        // Peers mostly ask for the newest batch.
+        let batch = match self.batches.back()? {
+            newest if newest.lsn <= lsn => newest,
+            _ => self.batches.get(self.batches.partition_point(|b| b.lsn <= lsn).checked_sub(1)?)?,
+        };
+        (lsn < batch.end).then_some(batch)
     }
 
     /// Adds the records `first ..= last` of `span`, up to `bytes_max` but at least one if nothing is gathered yet.
@@ -92,11 +98,7 @@ impl TailCache {
         while at < from + bytes && expected <= last.min(span.last()) {
             let header = batch.header(at)?;
             let len = header.record_bytes();
-            if header.partition == partition
-                && header.kind.is_entry()
-                && header.index == expected
-                && header.generation == span.generation
-            {
+            if header.is_entry_at(partition, Position::new(expected, span.generation)) {
                 if expected >= first {
                     let gathered = into.bytes + pending.map_or(0, |p| p.1 - p.0);
                     if gathered + len > bytes_max && gathered > 0 {
@@ -125,13 +127,14 @@ impl TailCache {
 
 impl CachedBatch {
     /// The piece that offset `at` lies in.
+    #[inline(always)]
     fn piece(&self, at: usize) -> Option<&(usize, Bytes)> {
         self.pieces.get(self.pieces.partition_point(|p| p.0 <= at).checked_sub(1)?)
     }
 
-    fn header(&self, at: usize) -> Option<RecordHeader> {
+    fn header(&self, at: usize) -> Option<TrustedHeader<'_>> {
         let (start, bytes) = self.piece(at)?;
-        RecordHeader::decode(bytes.get(at - start..)?).ok()
+        TrustedHeader::at(bytes.get(at - start..)?)
     }
 
     /// Adds `from .. to`, piece by piece.

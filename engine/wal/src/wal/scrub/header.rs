@@ -72,6 +72,7 @@ impl Scrubber {
         }
     }
 
+    #[cold]
     pub(crate) fn header_opened(
         &mut self,
         core: &mut WalCore,
@@ -95,6 +96,7 @@ impl Scrubber {
         core.submit(io, PendingOp::WriteHeader, write);
     }
 
+    #[cold]
     pub(crate) fn header_written(
         &mut self,
         core: &mut WalCore,
