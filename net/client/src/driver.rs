@@ -1,10 +1,10 @@
 //! [`Driver`]: a [`Client`] whose threads are replaced by calls, so that the simulator can run the handles.
 
+use crate::commands::Commands;
 use crate::leases::{LeaseRenewer, PendingRenewal};
 use crate::worker::Worker;
 use crate::{Client, ClientOptions};
 use core::task::{Context, Waker};
-use crossbeam_channel::unbounded;
 use std::sync::Arc;
 use tidelog_api::backend::Clock;
 use tidelog_io::{Io, Wait};
@@ -28,8 +28,8 @@ impl Driver {
     /// A client that takes its connections, its time and its random numbers from `io`.
     pub fn new(mut io: Box<dyn Io>, options: ClientOptions) -> Driver {
         let clock = Clock::driven(io.clock().now, io.random());
-        let (commands, inbox) = unbounded();
-        let client = Client::new(commands, (io.waker(), io.waker()), None, clock.clone(), &options);
+        let inbox = Arc::new(Commands::new());
+        let client = Client::new(Arc::clone(&inbox), (io.waker(), io.waker()), None, clock.clone(), &options);
         // With a keeper already set, the client starts no keeper thread.
         let keeper = Arc::new(LeaseRenewer::new(clock));
         *client.keeper() = Arc::downgrade(&keeper);

@@ -1,17 +1,18 @@
 //! [`Client`]: a client on a thread of its own.
 //!
 //! Handles are cheap to clone and can be sent to any thread. Requests travel to the client's thread through a
-//! channel, with one wake-up for each batch. Results come back as futures, or in batches for callers with
+//! queue, with one wake-up for each batch. Results come back as futures, or in batches for callers with
 //! many requests in flight. A lone caller that blocks does the work of that thread itself.
 
+use crate::commands::{Commands, WorkerCommand};
 use crate::consistent_core::ConsistentCore;
 use crate::leases::LeaseRenewer;
 use crate::route::ABANDONED_ALL_MAX;
 use crate::turns::SharedTurns;
-use crate::worker::{ClientShared, Worker, WorkerCommand};
+use crate::worker::{ClientShared, Worker};
 use crate::{ClientOptions, ClientRequest, Cluster, Error, Partition, Pending, RequestQueue, Target};
 use core::time::Duration;
-use crossbeam_channel::{Sender, bounded, unbounded};
+use crossbeam_channel::bounded;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::JoinHandle;
@@ -105,7 +106,8 @@ impl Client {
             ..IoOptions::small()
         });
         let own = options.clone();
-        let (commands, inbox) = unbounded();
+        let commands = Arc::new(Commands::new());
+        let inbox = Arc::clone(&commands);
         let (opened, ready) = bounded(1);
         let system = |what, message: String| BackEndError::System { what, message };
         let thread = std::thread::Builder::new()
@@ -123,13 +125,13 @@ impl Client {
     }
 
     pub(crate) fn new(
-        commands: Sender<WorkerCommand>,
+        commands: Arc<Commands>,
         (waker, sender): (Waker, Waker),
         thread: Option<JoinHandle<()>>,
         clock: Clock,
         options: &ClientOptions,
     ) -> Client {
-        let (commands, cluster, keeper) = (Some(commands), OnceLock::new(), Mutex::default());
+        let (cluster, keeper) = (OnceLock::new(), Mutex::default());
         let shared = Arc::new(ClientShared {
             commands,
             waker,

@@ -36,6 +36,7 @@
 //!   to lead, those appends end as unknown.
 
 pub mod admin;
+mod commands;
 mod consistent_core;
 mod core;
 mod driver;

@@ -187,6 +187,9 @@ impl AddressState {
         back_off: (Duration, Duration),
         addresses: usize,
     ) -> Monotonic {
+        if self.abandoned == 0 {
+            return self.retry_at;
+        }
         let most = (ABANDONED_ALL_MAX / addresses.max(1)).clamp(1, ABANDONED_MAX);
         if self.abandoned >= most { self.retry_at.max(now.after(back_off.1)) } else { self.retry_at }
     }

@@ -1,36 +1,27 @@
-//! The client's turns, and the commands that handles queue for them.
+//! The client's turns, and the state that its handles share.
 
+use crate::commands::{Commands, WorkerCommand};
 use crate::leases::LeaseRenewer;
 use crate::{ClientCore, ClientOptions, ClientRequest, Error, FinishedRequest};
 use core::time::Duration;
-use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded};
-use std::collections::{BTreeMap, BTreeSet};
+use crossbeam_channel::{Sender, bounded};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
 use tidelog_api::backend::{Backend, Clock, OpenLogs, Responder, Via};
 use tidelog_connection::{Slab, SlabKey};
 use tidelog_io::{Completion, Io, IoClass, Wait, Waker};
 use tidelog_protocol::{Read, Request};
-use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
+use tidelog_types::{Monotonic, PartitionId};
 
 /// The shortest interval between two scans for dropped long polls, unless their limit is reached.
 const CANCEL_EVERY: Duration = Duration::from_millis(100);
-
-#[allow(clippy::large_enum_variant)] // nearly every command is a request, and a box would cost each an allocation
-pub(crate) enum WorkerCommand {
-    Request(ClientRequest, Responder),
-    /// A caller has dropped a read.
-    Dropped,
-    Nodes(Sender<BTreeMap<NodeId, Address>>),
-    Routing(Sender<crate::Routing>),
-    Cluster(Sender<Option<u32>>),
-}
 
 /// State that all handles share. After the last handle is dropped, the thread ends once all requests in flight are
 /// done, except long polls and reads that nobody waits for.
 #[derive(Debug)]
 pub(crate) struct ClientShared {
-    pub(crate) commands: Option<Sender<WorkerCommand>>,
+    pub(crate) commands: Arc<Commands>,
     /// Causes a turn on another thread.
     pub(crate) waker: Waker,
     /// Causes a turn for new requests, perhaps on the calling thread.
@@ -51,15 +42,8 @@ pub(crate) fn random_name(clock: &Clock) -> String {
 }
 
 impl ClientShared {
-    fn queue(&self, command: WorkerCommand) {
-        // The thread outlives every handle. If it panics, the command is dropped, and its waiter sees that.
-        if let Some(commands) = &self.commands {
-            drop(commands.send(command));
-        }
-    }
-
     fn send(&self, command: WorkerCommand) {
-        self.queue(command);
+        self.commands.push(command);
         self.waker.wake();
     }
 
@@ -77,8 +61,7 @@ impl ClientShared {
 
     /// Tells the thread to end when its requests are done.
     fn close(&mut self) {
-        self.commands = None;
-        self.waker.wake();
+        self.send(WorkerCommand::Close);
     }
 
     /// Waits for the requests in flight, and for the end of the thread.
@@ -106,7 +89,7 @@ impl Backend for ClientShared {
     }
 
     fn submit(&self, request: Request, via: &Via, responder: Responder) -> Option<&Waker> {
-        self.queue(WorkerCommand::Request(ClientRequest::via(request, via), responder));
+        self.commands.push(WorkerCommand::Request(ClientRequest::via(request, via), responder));
         Some(&self.sender)
     }
 
@@ -152,7 +135,9 @@ impl ResultSink {
 /// The state of the client's turns.
 pub(crate) struct Worker {
     core: ClientCore,
-    inbox: Receiver<WorkerCommand>,
+    inbox: Arc<Commands>,
+    /// An empty buffer for the commands of a turn.
+    taken: Vec<WorkerCommand>,
     sinks: Slab<ResultSink>,
     /// The tasks to wake after the results of a turn are stored.
     woken: Vec<std::task::Waker>,
@@ -167,10 +152,11 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub(crate) fn new(options: ClientOptions, inbox: Receiver<WorkerCommand>) -> Worker {
+    pub(crate) fn new(options: ClientOptions, inbox: Arc<Commands>) -> Worker {
         Worker {
             core: ClientCore::new(options),
             inbox,
+            taken: Vec::new(),
             sinks: Slab::new(),
             woken: Vec::new(),
             completions: Vec::new(),
@@ -255,20 +241,19 @@ impl Worker {
     }
 
     fn take_commands(&mut self, io: &mut dyn Io) {
-        loop {
-            match self.inbox.try_recv() {
-                Ok(WorkerCommand::Request(request, responder)) => self.submit(io, request, responder),
-                Ok(WorkerCommand::Dropped) => self.has_dropped = true,
-                Ok(WorkerCommand::Cluster(reply)) => drop(reply.send(self.core.cluster())),
-                Ok(WorkerCommand::Routing(reply)) => drop(reply.send(self.core.routing())),
-                Ok(WorkerCommand::Nodes(reply)) => drop(reply.send(self.core.nodes())),
-                Err(TryRecvError::Empty) => return,
-                Err(TryRecvError::Disconnected) => {
-                    self.closed = true;
-                    return;
-                }
+        let mut taken = std::mem::take(&mut self.taken);
+        self.inbox.swap(&mut taken);
+        for command in taken.drain(..) {
+            match command {
+                WorkerCommand::Request(request, responder) => self.submit(io, request, responder),
+                WorkerCommand::Dropped => self.has_dropped = true,
+                WorkerCommand::Cluster(reply) => drop(reply.send(self.core.cluster())),
+                WorkerCommand::Routing(reply) => drop(reply.send(self.core.routing())),
+                WorkerCommand::Nodes(reply) => drop(reply.send(self.core.nodes())),
+                WorkerCommand::Close => self.closed = true,
             }
         }
+        self.taken = taken;
     }
 
     /// Submits a request to the core.
@@ -305,6 +290,7 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
+        self.inbox.end();
         self.wake();
         for key in self.sinks.keys() {
             let error = Error::Unknown { why: "the client's thread has ended".into() };

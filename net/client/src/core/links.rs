@@ -187,7 +187,7 @@ impl ClientCore {
         // Requests that waited for the address of a node can go on.
         for node in self.nodes.keys() {
             if let Some(route) = self.routes.get_mut(&RouteKey::Node(*node)) {
-                route.hold_until = Monotonic(0);
+                (route.hold_until, self.pump_at) = (Monotonic(0), Monotonic(0));
             }
         }
         Ok(())
@@ -223,7 +223,7 @@ impl ClientCore {
 
     /// Returns the time at which [`Self::tick`] must be called next, or `None` if no timer is pending.
     pub fn deadline(&self) -> Option<Monotonic> {
-        let held = self.waiting.iter().filter_map(|key| self.routes.get(key)).map(|r| r.opens_at()).min();
+        let held = (!self.waiting.is_empty()).then_some(self.pump_at);
         let check = (!self.links.is_empty()).then(|| self.last_check.after(CHECK));
         [self.sweep_at, held, check, self.doubt_at, self.seeds.deadline()].into_iter().flatten().min()
     }

@@ -249,6 +249,8 @@ pub struct ClientCore {
     refresh_at: Option<Monotonic>,
     /// Routes on which requests wait.
     waiting: BTreeSet<RouteKey>,
+    /// No route in `waiting` opens before this time.
+    pump_at: Monotonic,
     links: Slab<Link>,
     by_place: BTreeMap<(AddressId, u32), SlabKey>,
     to_dial: VecDeque<SlabKey>,
@@ -299,6 +301,7 @@ impl ClientCore {
             redirects: 0,
             refresh_at: None,
             waiting: BTreeSet::new(),
+            pump_at: Monotonic(u64::MAX),
             links: Slab::new(),
             by_place: BTreeMap::new(),
             to_dial: VecDeque::new(),
@@ -461,7 +464,9 @@ impl ClientCore {
     fn wait(&mut self, key: SlabKey) {
         if let Some(asked) = self.requests.get_mut(key) {
             asked.place = RequestLocation::Waiting;
-            self.routes.entry(asked.route).or_default().waiting.insert(asked.order, key);
+            let route = self.routes.entry(asked.route).or_default();
+            route.waiting.insert(asked.order, key);
+            self.pump_at = self.pump_at.min(route.opens_at());
             self.waiting.insert(asked.route);
         }
     }
@@ -494,8 +499,7 @@ impl ClientCore {
         let dial_at = |a: &AddressId| sites.get(a).map_or(Monotonic(0), |s| s.dial_at(now, back_off, known));
         let trusted = |a: &AddressId| sites.get(a).is_none_or(|s| !s.doubted);
         if let Some(leader) = route.leader
-            && trusted(&leader)
-            && dial_at(&leader) <= now
+            && sites.get(&leader).is_none_or(|s| !s.doubted && s.dial_at(now, back_off, known) <= now)
         {
             return Some(leader);
         }
@@ -570,10 +574,10 @@ impl ClientCore {
 
     /// Places the requests of routes that need not wait any longer.
     fn pump(&mut self, io: &mut dyn Io) {
-        if self.waiting.is_empty() {
+        let now = io.clock().now;
+        if now < self.pump_at {
             return;
         }
-        let now = io.clock().now;
         for key in self.waiting.clone() {
             while let Some(route) = self.routes.get_mut(&key) {
                 if route.opens_at() > now {
@@ -591,6 +595,8 @@ impl ClientCore {
                 }
             }
         }
+        let held = self.waiting.iter().filter_map(|key| self.routes.get(key));
+        self.pump_at = held.map(Route::opens_at).min().unwrap_or(Monotonic(u64::MAX));
     }
 
     /// Sends queued requests, all of one connection in one send.
@@ -600,7 +606,8 @@ impl ClientCore {
         self.pump(io);
         let now = io.clock().now;
         let mut unbootstrapped = Vec::new();
-        for key in std::mem::take(&mut self.dirty) {
+        for at in 0..self.dirty.len() {
+            let key = self.dirty[at];
             let Some(link) = self.links.get_mut(key) else { continue };
             link.dirty = false;
             if !link.is_ready() || link.is_bootstrapped && !self.seeds.agree() {
@@ -663,6 +670,7 @@ impl ClientCore {
                 self.watch(key, soonest, now);
             }
         }
+        self.dirty.clear();
         for (link, request) in unbootstrapped {
             self.repeat_hello(io, link, request);
         }

@@ -134,8 +134,8 @@ impl ClientCore {
         let back_off = self.options.back_off;
         let leads = matches!(asked.route, RouteKey::Leader(_));
         let route = self.routes.entry(asked.route).or_default();
-        if route.newest_append == Some(key) {
-            route.gathers_until = Monotonic(0);
+        if route.newest_append == Some(key) && route.gathers_until != Monotonic(0) {
+            (route.gathers_until, self.pump_at) = (Monotonic(0), Monotonic(0));
         }
         asked.busy = match &answer.response {
             Err(RequestError::Busy { reason, .. }) => Some(*reason),
