@@ -422,26 +422,22 @@ impl GrowingBatch {
         }
         last.freeze(gaps, &mut pages, &mut pieces);
 
-        let frozen = FrozenBatch {
-            link: BatchLink { lsn: self.lsn, crc, seq: self.seq },
+        let link = BatchLink { lsn: self.lsn, crc, seq: self.seq };
+        self.predicted = (total - self.borrowed).max(self.predicted - self.predicted / 8);
+        self.spans.next_batch(self.seq);
+        self.lsn = self.lsn.plus(total as u64);
+        self.seq += 1;
+        (self.limit, self.at, self.borrowed) = (0, 0, 0);
+        FrozenBatch {
+            link,
             bytes: total as u64,
-            held: self.held,
-            payload_bytes: self.payload_bytes,
-            records: self.records,
+            held: std::mem::take(&mut self.held),
+            payload_bytes: std::mem::take(&mut self.payload_bytes),
+            records: std::mem::take(&mut self.records),
             pages,
             pieces,
             tickets: std::mem::replace(&mut self.tickets, self.ticket_lists.pop().unwrap_or_default()),
-        };
-        self.predicted = (total - self.borrowed).max(self.predicted - self.predicted / 8);
-        self.spans.next_batch(self.seq);
-        self.lsn = frozen.end();
-        self.seq += 1;
-        self.limit = 0;
-        self.at = 0;
-        self.records = 0;
-        self.payload_bytes = 0;
-        (self.held, self.borrowed) = (0, 0);
-        frozen
+        }
     }
 
     /// Takes an emptied ticket list back for reuse.

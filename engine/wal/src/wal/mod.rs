@@ -462,18 +462,24 @@ impl Wal {
         }
     }
 
-    /// Finishes the growing batch; returns it with its write.
-    #[inline(always)]
+    /// Finishes the growing batch of an opening; returns it with its write.
     pub(crate) fn freeze(&mut self, flags: u32) -> (FrozenBatch, Op) {
-        let named = self.checkpoints.named();
-        let (mut frozen, op) = self.core.freeze(named, flags);
-        self.checkpoints.note_named(named, frozen.link, &self.core.active);
-        self.reader.keep(&mut frozen, self.core.durable, self.core.clock.now);
+        let mut frozen = self.core.freeze(self.checkpoints.named(), flags);
+        let op = self.register(&mut frozen);
         (frozen, op)
     }
 
+    /// Makes the batch that was just finished the WAL's last one, and returns its write.
+    #[inline(always)]
+    fn register(&mut self, frozen: &mut FrozenBatch) -> Op {
+        self.checkpoints.note_named(self.checkpoints.named(), frozen.link, &self.core.active);
+        self.reader.keep(frozen, self.core.durable, self.core.clock.now);
+        self.core.advance(frozen)
+    }
+
     fn submit(&mut self, io: &mut dyn Io, flags: u32) {
-        let (frozen, op) = self.freeze(flags);
+        let frozen = &mut self.core.freeze(self.checkpoints.named(), flags);
+        let op = self.register(frozen);
         let (seq, bytes, now) = (frozen.link.seq, frozen.bytes, self.core.clock.now);
         if self.core.writes.submitted(frozen, now) {
             self.compaction.note_traffic(bytes, now);

@@ -304,9 +304,9 @@ impl WalCore {
         self.growing.place_at(lsn, (left as usize).min(self.options.batch_bytes_max));
     }
 
-    /// Finishes the growing batch, whose header names `checkpoints`; returns it with its write.
+    /// Finishes the growing batch, whose header names `checkpoints`. [`Self::advance`] must follow.
     #[inline(always)]
-    pub(super) fn freeze(&mut self, checkpoints: (Lsn, Lsn), flags: u32) -> (FrozenBatch, Op) {
+    pub(super) fn freeze(&mut self, checkpoints: (Lsn, Lsn), flags: u32) -> FrozenBatch {
         let identity = BatchIdentity {
             store: self.options.store,
             segment_seq: self.active.header.segment_seq,
@@ -320,7 +320,13 @@ impl WalCore {
                 log.sequenced = log.last.index;
             }
         }
-        let mut frozen = self.growing.freeze(&identity, self.link, flags);
+        self.stats.markers += u64::from(flags & FLAG_MARKER != 0);
+        self.growing.freeze(&identity, self.link, flags)
+    }
+
+    /// Moves the WAL's end behind the batch that was just finished, and returns its write.
+    #[inline(always)]
+    pub(super) fn advance(&mut self, frozen: &mut FrozenBatch) -> Op {
         self.turns.begun(false);
         self.link = frozen.link;
         self.rest.note_batch(frozen.end());
@@ -329,14 +335,12 @@ impl WalCore {
         self.stats.records += u64::from(frozen.records);
         self.stats.bytes += frozen.bytes;
         self.stats.payload_bytes += frozen.payload_bytes;
-        self.stats.markers += u64::from(flags & FLAG_MARKER != 0);
-        let op = Op::WriteDurable {
+        self.retarget();
+        Op::WriteDurable {
             file: self.active.file,
             offset: frozen.link.lsn.0 - self.active.base().0,
             data: std::mem::take(&mut frozen.pages),
-        };
-        self.retarget();
-        (frozen, op)
+        }
     }
 
     /// The segments that nothing but a checkpoint or a read may need, ascending. On a full disk no summary can be

@@ -59,13 +59,13 @@ impl BatchWrites {
 
     /// Registers a submitted batch. Returns whether it carries a ticket.
     #[inline(always)]
-    pub(super) fn submitted(&mut self, frozen: FrozenBatch, now: Monotonic) -> bool {
+    pub(super) fn submitted(&mut self, frozen: &mut FrozenBatch, now: Monotonic) -> bool {
         let awaited = !frozen.tickets.is_empty();
         self.in_flight.push_back(BatchWrite {
             seq: frozen.link.seq,
             lsn: frozen.link.lsn,
             end: frozen.end(),
-            tickets: frozen.tickets,
+            tickets: std::mem::take(&mut frozen.tickets),
             submitted: now,
             begun: self.growing_since.take().unwrap_or(now),
             done: false,
@@ -74,6 +74,7 @@ impl BatchWrites {
     }
 
     /// The write of batch number `seq`, if it is in flight. The numbers have no gaps.
+    #[inline(always)]
     fn find(&mut self, seq: u64) -> Option<&mut BatchWrite> {
         let at = seq.checked_sub(self.in_flight.front()?.seq)?;
         self.in_flight.get_mut(at as usize).filter(|write| write.seq == seq)

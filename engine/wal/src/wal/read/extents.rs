@@ -109,6 +109,7 @@ impl Extents {
     }
 
     /// Drops all extents if no read has used one for a while.
+    #[inline(always)]
     pub(crate) fn evict_if_idle(&mut self, now: Monotonic) {
         if !self.kept.is_empty() && now.since(self.used) >= KEPT_FOR {
             self.kept.clear();

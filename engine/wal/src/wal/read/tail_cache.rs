@@ -138,6 +138,7 @@ impl CachedBatch {
     }
 
     /// Adds `from .. to`, piece by piece.
+    #[inline(always)]
     fn slice(&self, mut from: usize, to: usize, into: &mut RunBuilder) {
         into.bytes += to - from;
         while from < to
