@@ -189,8 +189,8 @@ impl PartitionReplica {
 
     // --- sending --------------------------------------------------------------------------------------------
 
-    /// Sends each peer the entries that it lacks and that the WAL has frozen. Returns whether further entries wait only
-    /// for the WAL's next batch.
+    /// Sends each peer the entries that it lacks and that the WAL has sequenced. Returns whether further entries wait
+    /// only for the WAL's next batch.
     pub(crate) fn pump(&mut self, cx: &mut Context<'_>) -> bool {
         // One read-index request serves all reads that came in this turn.
         if let Some(Outgoing { to, message }) = self.replica.take_read_index_request(cx.clock) {
@@ -208,7 +208,7 @@ impl PartitionReplica {
                 cx.liveness.want(id);
             });
         }
-        let frozen = cx.wal.sequenced(id);
+        let frozen = cx.wal.sequence(id);
         let marks = self.replica.marks();
         self.replicator.observe_commits(cx.clock.now, marks.high_water, marks.last);
         let urgent = self.replicator.lacks_majority(cx.clock.now);
