@@ -50,6 +50,7 @@ mod preflight;
 mod quiet;
 mod receive;
 mod resolver;
+mod shared_file;
 pub mod signals;
 mod space;
 mod spin;
@@ -85,8 +86,9 @@ pub use preflight::{
 };
 pub use quiet::{QuietPoll, QuietSends};
 pub use receive::RecvBuffer;
+pub use shared_file::SharedFile;
 pub use space::{Space, space};
-pub use sys::{monotonic, random};
+pub use sys::{clock, monotonic, random};
 #[cfg(feature = "uring")]
 pub use uring::UringIo;
 
@@ -120,6 +122,12 @@ pub trait Io {
 
     /// The pool of aligned buffers.
     fn buffers(&self) -> BufferPool;
+
+    /// Lets other threads write to an open file. Returns `None` if the back-end cannot, or no descriptor is left.
+    /// [`Self::end`] does not wait for their writes.
+    fn share(&self, _file: FileId) -> Option<SharedFile> {
+        None
+    }
 
     /// Returns a waker, with which another thread ends a wait in [`Io::poll`].
     fn waker(&self) -> Waker;

@@ -176,7 +176,7 @@ pub(crate) fn pause(time: core::time::Duration) {
 }
 
 /// Reads the monotonic clock and the wall clock.
-pub(crate) fn clock() -> Clock {
+pub fn clock() -> Clock {
     let wall = read_clock(libc::CLOCK_REALTIME);
     let wall = u64::try_from(wall.tv_sec).unwrap_or(0).saturating_mul(1000) + wall.tv_nsec as u64 / 1_000_000;
     Clock { now: monotonic(), wall: WallMs(wall) }

@@ -13,11 +13,15 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 use std::thread::ThreadId;
-use tidelog_types::PartitionId;
+use std::time::Duration;
+use tidelog_types::{Monotonic, PartitionId};
+
+/// While callers write their own batches, the log's thread takes a turn at least this often.
+pub(crate) const WATCH_EVERY: Duration = Duration::from_millis(5);
 
 /// Writes are joined up to one part in this many of a chunk, so that they still fill the WAL's batches evenly.
 const JOINED_PART: usize = 4;
@@ -30,6 +34,11 @@ pub(crate) struct Front {
     state: Mutex<FrontState>,
     /// The last write that is durable. It changes under the lock, and is also read without it.
     durable: AtomicU64,
+    /// Until this time, a blocking caller is expected to wait right after its write. It is 0 if the last one did not.
+    expects_wait_until: AtomicU64,
+    /// Whether the log's thread will take the work within [`WATCH_EVERY`] without being woken. The thread sets it before it
+    /// takes the work, and writers read it under the lock.
+    is_watched: AtomicBool,
     /// Wakes the log's thread.
     bell: tidelog_io::Waker,
     thread: ThreadId,
@@ -43,6 +52,8 @@ struct FrontState {
     recent: RecentEntries,
     /// The work that the log's thread has not taken yet.
     work: DriverWork,
+    /// Whether the thread was woken for the writes among it.
+    is_announced: bool,
     /// The size and the waiter of each write after the last durable one.
     pending: VecDeque<(usize, Option<WriteWaiter>)>,
     pending_bytes: usize,
@@ -62,6 +73,15 @@ pub(crate) struct DriverWork {
     pub(crate) reads: Vec<DiskRead>,
     /// Whether no further work will come.
     pub(crate) closing: bool,
+}
+
+/// The state of a blocking write that has found all earlier ones durable. Its caller may write the batch itself.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LoneWrite {
+    /// The time at which the call returned.
+    pub(crate) at: Monotonic,
+    /// Whether the log's thread was woken for it.
+    pub(crate) is_announced: bool,
 }
 
 /// Consecutive writes, joined into one batch. The log's thread then handles few batches, and does not free the lists of
@@ -140,6 +160,7 @@ impl Front {
             table,
             recent: RecentEntries::new(options.cache_bytes),
             work: DriverWork::default(),
+            is_announced: false,
             pending: VecDeque::new(),
             pending_bytes: 0,
             blocked: Vec::new(),
@@ -150,6 +171,8 @@ impl Front {
         Front {
             state: Mutex::new(state),
             durable: AtomicU64::new(0),
+            expects_wait_until: AtomicU64::new(0),
+            is_watched: AtomicBool::new(false),
             bell,
             thread: std::thread::current().id(),
             chunk_bytes,
@@ -181,8 +204,22 @@ impl Front {
 
     // The calls of the handles.
 
+    pub(crate) fn wake_thread(&self) {
+        self.bell.wake();
+    }
+
+    /// Notes the time of a wait that has followed its [`LoneWrite`] at once, or that there was none.
+    pub(crate) fn note_prompt_wait(&self, at: Option<Monotonic>) {
+        self.expects_wait_until.store(at.map_or(0, |at| at.after(WATCH_EVERY).0), Ordering::Relaxed);
+    }
+
     /// Takes the batch if there is room, and returns the number of its write.
-    pub(crate) fn write(&self, batch: &mut Batch, waker: &Waker) -> Poll<Result<u64, Error>> {
+    pub(crate) fn write(
+        &self,
+        batch: &mut Batch,
+        waker: &Waker,
+        is_blocking: bool,
+    ) -> Poll<Result<(u64, Option<LoneWrite>), Error>> {
         batch.divide(self.chunk_bytes);
         let mut guard = self.lock_open()?;
         let state = &mut *guard;
@@ -190,6 +227,9 @@ impl Front {
             if !state.blocked.iter().any(|known| known.will_wake(waker)) {
                 state.blocked.push(waker.clone());
             }
+            drop(guard);
+            // The write that takes the room may have been left to its caller.
+            self.bell.wake();
             return Poll::Pending;
         }
         if state.disk_is_full && (!batch.entries.is_empty() || batch.bytes > RECORD_BYTES_MAX) {
@@ -212,7 +252,11 @@ impl Front {
         let bytes = batch.bytes + size_of::<Batch>();
         state.pending.push_back((bytes, None));
         state.pending_bytes += bytes;
-        let is_first = state.work.writes.is_empty();
+        let is_lone = is_blocking && write == durable + 1;
+        let is_left_to_caller = is_lone
+            && self.is_watched.load(Ordering::Relaxed)
+            && self.expects_wait_until.load(Ordering::Relaxed) != 0;
+        let wakes = !is_left_to_caller && !std::mem::replace(&mut state.is_announced, true);
         match state.work.writes.last_mut() {
             Some(last) if last.batch.bytes + batch.bytes <= self.chunk_bytes / JOINED_PART => {
                 last.batch.absorb(batch);
@@ -221,10 +265,12 @@ impl Front {
             _ => state.work.writes.push(MergedWrites { batch: std::mem::take(batch), count: 1 }),
         }
         drop(guard);
-        if is_first {
+        if wakes {
             self.bell.wake();
         }
-        Poll::Ready(Ok(write))
+        let lone =
+            is_lone.then(|| LoneWrite { at: tidelog_io::monotonic(), is_announced: !is_left_to_caller });
+        Poll::Ready(Ok((write, lone)))
     }
 
     /// Leaves `waiter` with a write. If the write has ended, its result is returned with the waiter.
@@ -303,13 +349,20 @@ impl Front {
         self.lock().ended.clone().unwrap_or(Error::Closed)
     }
 
-    // The calls of the log's thread.
+    // The calls of a turn.
+
+    /// Returns whether the log's thread must take its next turn within [`WATCH_EVERY`].
+    pub(crate) fn renew_watch(&self, now: Monotonic) -> bool {
+        let watches = now.0 < self.expects_wait_until.load(Ordering::Relaxed);
+        self.is_watched.store(watches, Ordering::Relaxed);
+        watches
+    }
 
     /// Exchanges the new work for `empty`, whose memory is used again.
     pub(crate) fn take_work(&self, empty: &mut DriverWork) {
-        let work = &mut self.lock().work;
-        std::mem::swap(work, empty);
-        work.closing = empty.closing;
+        let mut state = self.lock();
+        std::mem::swap(&mut state.work, empty);
+        (state.work.closing, state.is_announced) = (empty.closing, false);
     }
 
     pub(crate) fn note_answered(&self) {
@@ -320,22 +373,26 @@ impl Front {
         self.lock().disk_is_full = is_full;
     }
 
-    /// Reports the writes up to `last` as durable. Returns the number that the last write will have when each of their
-    /// writers has written again.
-    pub(crate) fn note_durable(&self, last: u64) -> u64 {
+    /// Reports the writes up to `last` as durable, and adds their waiters to `waiters`. Returns the number that the last write
+    /// will have when each of their writers has written again. Only the log's thread may report a write that has a callback.
+    /// Any other thread gets `None` then, and has changed nothing.
+    pub(crate) fn note_durable(&self, last: u64, waiters: &mut Vec<WriteWaiter>) -> Option<u64> {
         let mut guard = self.lock();
         let state = &mut *guard;
-        let count = last - self.durable.swap(last, Ordering::Release);
+        let count = (last - self.durable.load(Ordering::Relaxed)) as usize;
+        if state.pending.range(..count).any(|(_, waiter)| matches!(waiter, Some(WriteWaiter::Callback(_))))
+            && !self.is_own_thread()
+        {
+            return None;
+        }
+        self.durable.store(last, Ordering::Release);
         let awaited = last + state.pending.len() as u64;
-        let mut waiters = Vec::with_capacity(count as usize);
-        for (bytes, waiter) in state.pending.drain(..count as usize) {
+        for (bytes, waiter) in state.pending.drain(..count) {
             state.pending_bytes -= bytes;
             waiters.extend(waiter);
         }
         waiters.extend(state.blocked.drain(..).map(WriteWaiter::Task));
-        drop(guard);
-        notify(waiters, &Ok(()));
-        awaited
+        Some(awaited)
     }
 
     /// Ends the log, and gives `error` to everybody who waits. The first error stays.
@@ -354,7 +411,7 @@ impl Front {
 }
 
 /// Tells the waiters in order. A callback that panics keeps no other waiter from its result.
-fn notify(waiters: Vec<WriteWaiter>, result: &Result<(), Error>) {
+pub(crate) fn notify(waiters: impl IntoIterator<Item = WriteWaiter>, result: &Result<(), Error>) {
     for waiter in waiters {
         if std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| waiter.notify(result.clone()))).is_err() {
             tracing::error!("a callback of a local log has panicked");

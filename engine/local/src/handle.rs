@@ -1,9 +1,11 @@
 //! The handle of a log, its thread, and the futures of its calls.
 
 use crate::driver::Driver;
-use crate::front::{Front, Lookup, WriteWaiter};
+use crate::front::{Front, LoneWrite, Lookup, WriteWaiter};
+use crate::shared::SharedLog;
 use crate::{Batch, Error, Options, identity};
 use bytes::Bytes;
+use std::future::poll_fn;
 use std::ops::Range;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
@@ -14,6 +16,8 @@ use tidelog_io::{DirectoryLock, Io, IoOptions, IoPlan, Storage};
 
 /// The longest sleep of an idle log's thread.
 const IDLE_WAIT: Duration = Duration::from_secs(60);
+/// A wait this soon after its write has lost less time than waking the log's thread takes.
+const PROMPT_WAIT: Duration = Duration::from_micros(10);
 
 /// A write-ahead log with many groups. Clones are handles of the same log, and any thread may use them. Dropping the last
 /// one [closes](Self::close) the log.
@@ -25,7 +29,7 @@ pub struct LocalLog(Arc<LogOwner>);
 
 #[derive(Debug)]
 struct LogOwner {
-    front: Arc<Front>,
+    log: Arc<SharedLog>,
     thread: Mutex<Option<JoinHandle<()>>>,
     /// The process that has the thread. A forked child must not wait for it.
     process: u32,
@@ -44,7 +48,7 @@ impl LocalLog {
         let (opened, result) = mpsc::sync_channel(1);
         let run = move || match open_locked(&options) {
             Ok((lock, mut driver)) => {
-                let _ = opened.send(Ok(driver.front()));
+                let _ = opened.send(Ok(driver.log()));
                 while driver.turn(IDLE_WAIT) {}
                 drop(driver);
                 drop(lock);
@@ -53,10 +57,10 @@ impl LocalLog {
         };
         let thread =
             std::thread::Builder::new().name("tidelog-local".into()).spawn(run).map_err(Error::io)?;
-        let front =
+        let log =
             result.recv().map_err(|_| Error::io("the log's thread has ended while it opened the log"))??;
         Ok(LocalLog(Arc::new(LogOwner {
-            front,
+            log,
             thread: Mutex::new(Some(thread)),
             process: std::process::id(),
         })))
@@ -65,11 +69,15 @@ impl LocalLog {
     /// Applies a batch, which every reader sees on return. The result tells when it is durable; the write goes on if that
     /// is dropped. The call blocks only while [`Options::pending_bytes_max`] bytes wait for the disk.
     ///
+    /// If the last write was followed by [`Durable::wait`] at once, an idle log expects the same of this one. The disk then
+    /// gets the batch when the result is used or dropped, with the next write, or after 5 ms. [`Self::write_async`] never
+    /// delays a batch in this way.
+    ///
     /// # Errors
     /// [`Error::NotNext`], [`Error::IndexOverflow`], [`Error::MetadataFull`], [`Error::DiskFull`], [`Error::OwnThread`],
     /// [`Error::Failed`] or [`Error::Closed`]. The batch has changed nothing then.
-    pub fn write(&self, batch: Batch) -> Result<Durable, Error> {
-        block_on(&self.0.front, self.write_async(batch))
+    pub fn write(&self, mut batch: Batch) -> Result<Durable, Error> {
+        block_on(&self.0.log.front, poll_fn(|cx| self.poll_write(&mut batch, cx, true)))
     }
 
     /// Like [`Self::write`], but the wait for room does not block the thread. The batch is applied when the future
@@ -89,9 +97,21 @@ impl LocalLog {
     /// }
     /// ```
     pub async fn write_async(&self, mut batch: Batch) -> Result<Durable, Error> {
-        let front = &self.0.front;
-        let write = std::future::poll_fn(|cx| front.write(&mut batch, cx.waker())).await?;
-        Ok(Durable { front: Arc::clone(front), write })
+        poll_fn(|cx| self.poll_write(&mut batch, cx, false)).await
+    }
+
+    fn poll_write(
+        &self,
+        batch: &mut Batch,
+        cx: &Context<'_>,
+        is_blocking: bool,
+    ) -> Poll<Result<Durable, Error>> {
+        let log = &self.0.log;
+        log.front.write(batch, cx.waker(), is_blocking).map_ok(|(write, lone)| Durable {
+            log: Arc::clone(log),
+            write,
+            lone,
+        })
     }
 
     /// Reads the entries of `range` that the group has at this call; later writes do not change the result. The read ends
@@ -109,8 +129,8 @@ impl LocalLog {
     /// # Ok(()) }
     /// ```
     pub fn read(&self, group: u64, range: Range<u64>, bytes_max: usize) -> Reading {
-        let front = &self.0.front;
-        Reading { found: front.read(group, range, bytes_max), front: Arc::clone(front) }
+        let log = &self.0.log;
+        Reading { found: log.front.read(group, range, bytes_max), log: Arc::clone(log) }
     }
 
     /// The indexes of the group's entries. Without entries the range is empty, and begins at the highest index to which
@@ -119,7 +139,7 @@ impl LocalLog {
     /// # Errors
     /// [`Error::Failed`] or [`Error::Closed`].
     pub fn bounds(&self, group: u64) -> Result<Range<u64>, Error> {
-        self.0.front.look(|table| table.group(group).map_or(0..0, |group| group.bounds()))
+        self.0.log.front.look(|table| table.group(group).map_or(0..0, |group| group.bounds()))
     }
 
     /// The value of a key of the group.
@@ -128,7 +148,7 @@ impl LocalLog {
     /// [`Error::Failed`] or [`Error::Closed`].
     pub fn get(&self, group: u64, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let key = key.as_ref();
-        self.0.front.look(|table| table.group(group)?.get(key).map(<[u8]>::to_vec))
+        self.0.log.front.look(|table| table.group(group)?.get(key).map(<[u8]>::to_vec))
     }
 
     /// The groups that exist, in ascending order.
@@ -136,7 +156,8 @@ impl LocalLog {
     /// # Errors
     /// [`Error::Failed`] or [`Error::Closed`].
     pub fn groups(&self) -> Result<Vec<u64>, Error> {
-        let mut groups: Vec<u64> = self.0.front.look(|table| table.groups().map(|(id, _)| id).collect())?;
+        let mut groups: Vec<u64> =
+            self.0.log.front.look(|table| table.groups().map(|(id, _)| id).collect())?;
         groups.sort_unstable();
         Ok(groups)
     }
@@ -156,15 +177,15 @@ impl LogOwner {
         if self.process != std::process::id() {
             return Err(Error::io("the log belongs to the parent of this forked process"));
         }
-        self.front.close();
-        if self.front.is_own_thread() {
+        self.log.front.close();
+        if self.log.front.is_own_thread() {
             return Err(Error::OwnThread);
         }
         // A second caller waits for the lock, and so for the thread's end.
         let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
         // After a panic, the front has the error.
         let _ = thread.take().map(JoinHandle::join);
-        match self.front.end_reason() {
+        match self.log.front.end_reason() {
             Error::Closed => Ok(()),
             error => Err(error),
         }
@@ -197,7 +218,7 @@ pub fn open_unlocked(mut io: Box<dyn Io>, options: &Options) -> Result<(LocalLog
     let driver = Driver::open(io, options)?;
     Ok((
         LocalLog(Arc::new(LogOwner {
-            front: driver.front(),
+            log: driver.log(),
             thread: Mutex::new(None),
             process: std::process::id(),
         })),
@@ -218,17 +239,30 @@ fn block_on<T>(front: &Front, future: impl Future<Output = Result<T, Error>>) ->
 /// A future that ends when a write, and with it every earlier one, is durable.
 #[derive(Debug)]
 pub struct Durable {
-    front: Arc<Front>,
+    log: Arc<SharedLog>,
     write: u64,
+    /// It is taken when the caller shows whether it waits.
+    lone: Option<LoneWrite>,
 }
 
 impl Durable {
-    /// Blocks until the write is durable.
+    /// Blocks until the write is durable. If [`LocalLog::write`] has found the log idle, this thread writes the batch itself.
     ///
     /// # Errors
     /// [`Error::Failed`], after which the write may or may not be in the log. [`Error::OwnThread`] in a callback.
-    pub fn wait(self) -> Result<(), Error> {
-        block_on(&Arc::clone(&self.front), self)
+    pub fn wait(mut self) -> Result<(), Error> {
+        let front = &self.log.front;
+        if let Some(lone) = self.lone.take_if(|_| !front.is_own_thread()) {
+            let now = tidelog_io::monotonic();
+            front.note_prompt_wait((now.since(lone.at) <= PROMPT_WAIT).then_some(now));
+            if !front.is_durable(self.write) {
+                self.log.drive();
+            }
+        }
+        if front.is_durable(self.write) {
+            return Ok(());
+        }
+        block_on(&Arc::clone(&self.log).front, self)
     }
 
     /// Calls `callback` once, with the result of [`Self::wait`]. It runs at once if the write has ended. Otherwise it runs
@@ -242,21 +276,38 @@ impl Durable {
     /// # Ok(()) }
     /// ```
     pub fn then(self, callback: impl FnOnce(Result<(), Error>) + Send + 'static) {
-        if let Some((waiter, result)) = self.front.wait(self.write, WriteWaiter::Callback(Box::new(callback)))
+        if let Some((waiter, result)) =
+            self.log.front.wait(self.write, WriteWaiter::Callback(Box::new(callback)))
         {
             waiter.notify(result);
         }
+    }
+
+    fn leave_to_thread(&mut self) {
+        if let Some(lone) = self.lone.take() {
+            self.log.front.note_prompt_wait(None);
+            if !lone.is_announced {
+                self.log.front.wake_thread();
+            }
+        }
+    }
+}
+
+impl Drop for Durable {
+    fn drop(&mut self) {
+        self.leave_to_thread();
     }
 }
 
 impl Future for Durable {
     type Output = Result<(), Error>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if self.front.is_durable(self.write) {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.leave_to_thread();
+        if self.log.front.is_durable(self.write) {
             return Poll::Ready(Ok(()));
         }
-        let ended = self.front.wait(self.write, WriteWaiter::Task(cx.waker().clone()));
+        let ended = self.log.front.wait(self.write, WriteWaiter::Task(cx.waker().clone()));
         ended.map_or(Poll::Pending, |(_, result)| Poll::Ready(result))
     }
 }
@@ -265,7 +316,7 @@ impl Future for Durable {
 #[derive(Debug)]
 #[must_use = "the entries are the result of this future"]
 pub struct Reading {
-    front: Arc<Front>,
+    log: Arc<SharedLog>,
     found: Result<Lookup, Error>,
 }
 
@@ -276,7 +327,7 @@ impl Reading {
     /// [`Error::Purged`], [`Error::Damaged`], [`Error::Io`], [`Error::TooManyReads`], [`Error::OwnThread`],
     /// [`Error::Failed`] or [`Error::Closed`].
     pub fn wait(self) -> Result<Vec<Bytes>, Error> {
-        block_on(&Arc::clone(&self.front), self)
+        block_on(&Arc::clone(&self.log).front, self)
     }
 }
 
@@ -284,11 +335,11 @@ impl Future for Reading {
     type Output = Result<Vec<Bytes>, Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Reading { front, found } = self.get_mut();
+        let Reading { log, found } = self.get_mut();
         Poll::Ready(match found {
             Ok(Lookup::Now(entries)) => Ok(std::mem::take(entries)),
             Ok(Lookup::Later(answer)) => {
-                ready!(Pin::new(answer).poll(cx)).unwrap_or_else(|_| Err(front.end_reason()))
+                ready!(Pin::new(answer).poll(cx)).unwrap_or_else(|_| Err(log.front.end_reason()))
             }
             Err(error) => Err(error.clone()),
         })

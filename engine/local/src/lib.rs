@@ -36,7 +36,8 @@
 //! | `journal`, `identity` | the commit records and their replay; the name of the directory |
 //! | `recent`, `front` | the state that callers share with the log's thread |
 //! | `committer`, `reader` | writes into the WAL; reads from it |
-//! | `driver` | the turn of the log's thread |
+//! | `outbox`, `log_core` | the WAL's operations; the steps of a turn |
+//! | `shared`, `driver` | the turn of a waiting caller; the turn of the log's thread |
 //! | `handle` | [`LocalLog`] and its futures |
 //!
 //! `docs/design/local-log.md` gives the reasons.
@@ -49,9 +50,12 @@ mod front;
 mod handle;
 mod identity;
 mod journal;
+mod log_core;
 mod options;
+mod outbox;
 mod reader;
 mod recent;
+mod shared;
 mod space;
 mod table;
 

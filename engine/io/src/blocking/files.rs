@@ -1,17 +1,18 @@
 //! File operations with blocking calls.
 
 use super::BlockingIo;
-use crate::alignment::{ReadOn, check_read, check_write, read_on};
-use crate::sys::{self, Errno, c_path, check, file_error, misuse, uninterrupted};
-use crate::{AlignedBuf, FileId, IoError, Op, OpenMode, Output, SyncMode};
+use crate::alignment::{ReadOn, check_read, read_on};
+use crate::shared_file::{self, fdatasync};
+use crate::sys::{self, c_path, check, file_error, misuse, uninterrupted};
+use crate::{AlignedBuf, FileId, IoError, Op, OpenMode, Output};
 use bytes::Bytes;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 /// An open file.
 pub(super) struct File {
-    fd: OwnedFd,
-    path: PathBuf,
+    pub(super) fd: OwnedFd,
+    pub(super) path: PathBuf,
 }
 
 impl BlockingIo {
@@ -91,27 +92,8 @@ impl BlockingIo {
     }
 
     fn write(&self, file: FileId, offset: u64, data: &[Bytes], durable: bool) -> Result<(), IoError> {
-        let bytes = check_write("write", offset, data)?;
         let file = self.file("write", file)?;
-        let pieces: Vec<libc::iovec> = data.iter().map(sys::piece_of).collect();
-        let dsync = durable && self.sync == SyncMode::Dsync;
-        let flags = if dsync { libc::RWF_DSYNC } else { 0 };
-        let fd = file.fd.as_raw_fd();
-        let written = uninterrupted(|| {
-            // SAFETY: the pieces point into `data`, which outlives the call.
-            sys::check_size(unsafe {
-                libc::pwritev2(fd, pieces.as_ptr(), pieces.len() as i32, offset as i64, flags)
-            })
-        });
-        let refuse = |errno, operation| file_error(errno, operation, &file.path);
-        let written = written.map_err(|errno| refuse(errno, "write"))?;
-        if written != bytes {
-            return Err(sys::write_error(&file.path, written as i32, bytes)); // at most 1 GiB
-        }
-        if durable && !dsync {
-            fdatasync(fd).map_err(|errno| refuse(errno, "sync"))?;
-        }
-        Ok(())
+        shared_file::write(file.fd.as_raw_fd(), &file.path, offset, data, durable.then_some(self.sync))
     }
 
     fn read(&self, file: FileId, offset: u64, mut buffer: AlignedBuf) -> Result<Output, IoError> {
@@ -144,12 +126,6 @@ impl BlockingIo {
         }
         Ok(Output::Read { buffer, bytes: filled })
     }
-}
-
-/// The call is never retried, because a sync after a failed sync proves nothing.
-fn fdatasync(fd: RawFd) -> Result<(), Errno> {
-    // SAFETY: no memory is passed.
-    check(unsafe { libc::fdatasync(fd) }).map(drop)
 }
 
 fn sync_directory(path: &Path) -> Result<(), IoError> {

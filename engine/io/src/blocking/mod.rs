@@ -22,7 +22,7 @@ use crate::{
     BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoOptions, Op, Output, QuietSends,
     SyncMode,
 };
-use crate::{IoTag, Wait, Waker};
+use crate::{FileId, IoTag, SharedFile, Wait, Waker};
 use core::time::Duration;
 use files::File;
 use hosted::SocketWatcher;
@@ -181,6 +181,10 @@ impl Io for BlockingIo {
 
     fn buffers(&self) -> BufferPool {
         self.pool.clone()
+    }
+
+    fn share(&self, FileId(id): FileId) -> Option<SharedFile> {
+        self.files.get(id).and_then(|file| SharedFile::new(&file.fd, &file.path, self.sync))
     }
 
     fn waker(&self) -> Waker {

@@ -19,7 +19,7 @@ const REGISTERED_BUFFER: u16 = 0;
 
 /// An open file.
 pub(super) struct File {
-    fd: OwnedFd,
+    pub(super) fd: OwnedFd,
     target: RingFd,
     pub(super) path: PathBuf,
     /// Operations in flight or queued. Closing waits for them.

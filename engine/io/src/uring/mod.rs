@@ -35,8 +35,8 @@ use crate::{
     BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoErrorKind, IoOptions, Op, Output,
     QuietSends,
 };
-use crate::{IoClass, IoTag, SyncMode, Wait, Waker};
-use attempts::Attempts;
+use attempts::{Attempts};
+use crate::{FileId, IoClass, IoTag, SharedFile, SyncMode, Wait, Waker};
 use core::time::Duration;
 use files::File;
 use io_uring::{opcode, types};
@@ -516,6 +516,10 @@ impl Io for UringIo {
 
     fn buffers(&self) -> BufferPool {
         self.pool.clone()
+    }
+
+    fn share(&self, FileId(id): FileId) -> Option<SharedFile> {
+        self.files.get(id).and_then(|file| SharedFile::new(&file.fd, &file.path, self.sync))
     }
 
     fn waker(&self) -> Waker {

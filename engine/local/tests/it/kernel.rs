@@ -4,13 +4,13 @@ use std::path::Path;
 use std::sync::mpsc;
 use tidelog_local::{Batch, Error, LocalLog, Options};
 
-fn options(dir: &Path) -> Options {
+pub(crate) fn options(dir: &Path) -> Options {
     let mut options = Options::new(dir.join("log"));
     (options.segment_bytes, options.cache_bytes) = (1 << 20, 0);
     options
 }
 
-fn append(group: u64, index: u64, entry: Vec<u8>) -> Batch {
+pub(crate) fn append(group: u64, index: u64, entry: Vec<u8>) -> Batch {
     let mut batch = Batch::new();
     batch.append(group, index, [entry]);
     batch

@@ -2,6 +2,7 @@
 
 mod calls;
 mod faults;
+mod hand_over;
 mod kernel;
 mod power;
 mod rig;

@@ -164,6 +164,12 @@ impl Wal {
         }
     }
 
+    /// The file of the segment that is written.
+    #[inline]
+    pub const fn active_file(&self) -> FileId {
+        self.core.active.file
+    }
+
     /// The current epoch.
     pub const fn epoch(&self) -> u64 {
         self.core.epoch
