@@ -132,9 +132,18 @@ impl Controller {
 
     // --- the shard that holds the core -------------------------------------------------------------------
 
+    /// Whether [`Self::publish`] has nothing to send.
+    pub(crate) fn has_published(&self, state: &Core) -> bool {
+        self.has_map_of(state) && self.published_token == state.granted().last()
+    }
+
+    fn has_map_of(&self, state: &Core) -> bool {
+        self.published_map.as_ref().is_some_and(|map| map.version() == state.map().version())
+    }
+
     /// Sends the map and the granted tokens to the node, if they have changed.
     pub(crate) fn publish(&mut self, state: &Core, shard_events: &mut Vec<ShardEvent>) {
-        if self.published_map.as_ref().is_none_or(|map| map.version() != state.map().version()) {
+        if !self.has_map_of(state) {
             let map = self.published_map.insert(Arc::new(state.map().clone()));
             shard_events.push(ShardEvent::Map(Arc::clone(map)));
             self.lead_at = Monotonic(0);

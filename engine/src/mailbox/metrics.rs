@@ -1,6 +1,6 @@
 //! A node's counters and gauges, as a plain value for any thread.
 //!
-//! Each shard publishes its metrics at the end of each turn, alternating between two copies. A reader takes the newest
+//! Each shard publishes its metrics after each turn that changes them, alternating between two copies. A reader takes the newest
 //! complete copy. Neither waits for the other: a reader retries only if the shard has published meanwhile. The cost to
 //! a turn is one store for each number. The larger report is published once a second.
 

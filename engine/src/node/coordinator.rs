@@ -465,6 +465,7 @@ impl Coordinator {
     }
 
     /// Whether events of the other shards wait.
+    #[inline]
     pub(super) fn has_news(&self) -> bool {
         self.shared_view.as_ref().is_some_and(|shared_view| shared_view.has_shard_events())
     }

@@ -94,8 +94,16 @@ impl Node {
             }
         }
         let turn = shard.turn(io, wait, events)?;
+        let concerns_node = shard.has_kept_house() || !events.is_empty() || self.has_news();
+        if concerns_node && turn != Turn::Stopped { self.end_turn(io, turn) } else { Ok(turn) }
+    }
+
+    /// Does the node's work after a turn of the shard.
+    #[cold]
+    #[inline(never)]
+    fn end_turn(&mut self, io: &mut dyn Io, turn: Turn) -> Result<Turn, Error> {
+        let Node { shard, events, duty } = self;
         let again = match duty {
-            _ if turn == Turn::Stopped => false,
             ShardRole::Coordinator(coordinator) => coordinator.end_turn(io, shard, events)?,
             ShardRole::Subscriber(subscriber) => subscriber.end_turn(io, shard, events)?,
         };
@@ -103,6 +111,7 @@ impl Node {
     }
 
     /// Whether a view or an event of another shard waits. A caller without threads must then run a turn.
+    #[inline]
     pub fn has_news(&self) -> bool {
         match &self.duty {
             ShardRole::Coordinator(coordinator) => coordinator.has_news(),

@@ -36,6 +36,8 @@ impl ViewSubscriber {
     }
 
     /// Applies a new view of the node.
+    #[cold]
+    #[inline(never)]
     pub(super) fn follow(
         &mut self,
         io: &mut dyn Io,

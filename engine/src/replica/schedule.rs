@@ -160,6 +160,10 @@ pub(crate) struct TouchedPartitions {
 }
 
 impl TouchedPartitions {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.list.is_empty()
+    }
+
     pub(crate) fn insert(&mut self, id: PartitionId) {
         if self.marked.insert(id, ()).is_none() {
             self.list.push(id);

@@ -38,8 +38,9 @@ pub(crate) struct ApplyThreads {
     pool: Arc<Pool>,
     /// The longest delay of a call without threads.
     delay_max: Duration,
-    /// The times of the next calls without threads.
+    /// The times of the next calls without threads, and the earliest of them.
     due: BTreeMap<LaneKey, Monotonic>,
+    first_due: Option<Monotonic>,
     /// The calls that were running at the last search.
     running: BTreeMap<LaneKey, RunningCall>,
     watch_at: Monotonic,
@@ -191,7 +192,14 @@ impl ApplyThreads {
         let (has_news, is_ending) = Default::default();
         let pool = Pool { state: Mutex::default(), has_work: Condvar::new(), waker, has_news, is_ending };
         let (due, running) = Default::default();
-        ApplyThreads { pool: Arc::new(pool), delay_max, due, running, watch_at: Monotonic(0) }
+        ApplyThreads {
+            pool: Arc::new(pool),
+            delay_max,
+            due,
+            first_due: None,
+            running,
+            watch_at: Monotonic(0),
+        }
     }
 
     /// Returns the lane for the calls of a partition's state machines. A later one follows the last call of an earlier one.
@@ -202,7 +210,7 @@ impl ApplyThreads {
     /// The time at which [`Self::take_done`] has something to do, unless a thread wakes the shard before.
     #[inline]
     pub(crate) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
-        if self.pool.has_news.load(Ordering::Acquire) { Some(now) } else { self.due.values().copied().min() }
+        if self.pool.has_news.load(Ordering::Acquire) { Some(now) } else { self.first_due }
     }
 
     /// Returns the partitions whose calls have ended. Without threads, it first makes the calls that are due, and
@@ -238,6 +246,7 @@ impl ApplyThreads {
             others.extend(fg.finish());
             self.pool.lock().end(key);
         }
+        self.first_due = self.due.values().copied().min();
         if !self.pool.lock().ready.is_empty() {
             self.pool.notify_shard();
         }

@@ -39,7 +39,7 @@ pub(crate) enum DiskChange {
 /// The stall history and current health of a shard's disk.
 #[derive(Debug)]
 pub(crate) struct DiskMonitor {
-    timeout: Duration,
+    timeout_ns: u64,
     behind_least: Duration,
     /// The number of relapses in a row.
     relapses: u32,
@@ -59,7 +59,7 @@ pub(crate) struct DiskMonitor {
 impl DiskMonitor {
     pub(crate) fn new(stall_timeout: Duration, election_timeout: Duration, now: Monotonic) -> DiskMonitor {
         DiskMonitor {
-            timeout: stall_timeout,
+            timeout_ns: u64::try_from(stall_timeout.as_nanos()).unwrap_or(u64::MAX),
             behind_least: election_timeout * BEHIND_TIMEOUTS,
             relapses: 0,
             stalled_since: None,
@@ -86,8 +86,8 @@ impl DiskMonitor {
     /// Updates the disk's health. `oldest` is the start time of the oldest write that is not durable.
     pub(crate) fn observe(&mut self, now: Monotonic, oldest: Option<Monotonic>) -> Option<DiskChange> {
         (self.now, self.oldest) = (now, oldest);
-        let age = self.age();
-        match (self.stalled_since, age >= self.timeout) {
+        let (age, timeout) = (self.age(), Duration::from_nanos(self.timeout_ns));
+        match (self.stalled_since, age >= timeout) {
             (None, true) => {
                 self.relapses =
                     if now < self.forgiven_at { (self.relapses + 1).min(DOUBLINGS_MAX) } else { 0 };
@@ -100,18 +100,28 @@ impl DiskMonitor {
                 self.stalled_since = None;
                 self.behind_until = now.after(behind);
                 self.forgiven_at = self.behind_until.after(behind);
-                Some(DiskChange::Back { stalled: now.since(since) + self.timeout, behind })
+                Some(DiskChange::Back { stalled: now.since(since) + timeout, behind })
             }
             _ => None,
         }
     }
 
-    fn age(&self) -> Duration {
-        let from = self.oldest.map(|oldest| match self.excused {
+    /// Follows the oldest write between two calls of [`Self::observe`], which is due at [`Self::deadline`].
+    #[inline]
+    pub(crate) fn note_oldest(&mut self, oldest: Option<Monotonic>) {
+        self.oldest = oldest;
+    }
+
+    /// The time from which the age of the oldest write counts.
+    fn waits_since(&self) -> Option<Monotonic> {
+        self.oldest.map(|oldest| match self.excused {
             Some((write, from)) if write == oldest => from,
             _ => oldest,
-        });
-        from.map_or(Duration::ZERO, |from| self.now.since(from))
+        })
+    }
+
+    fn age(&self) -> Duration {
+        self.waits_since().map_or(Duration::ZERO, |from| self.now.since(from))
     }
 
     /// Returns the disk's state for the replicas.
@@ -126,8 +136,8 @@ impl DiskMonitor {
 
     /// The time at which the disk would stall if nothing became durable.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        let left = self.timeout.saturating_sub(self.age());
-        (self.oldest.is_some() && self.stalled_since.is_none()).then(|| self.now.after(left))
+        let from = self.waits_since().filter(|_| self.stalled_since.is_none())?;
+        Some(Monotonic(from.0.saturating_add(self.timeout_ns)))
     }
 
     /// The age of the oldest write during a stall, otherwise 0.

@@ -124,7 +124,7 @@ pub(crate) struct Liveness {
     interval: Duration,
     /// The time without a heartbeat, or without an answer, after which a peer counts as silent.
     timeout: Duration,
-    /// In ascending order of the peers. Every turn walks through them, which a tree makes slow.
+    /// In ascending order of the peers. Visits of replicas walk through them, which a tree makes slow.
     pairs: Vec<(PeerShard, PeerLiveness)>,
     /// The number of the last heartbeat.
     number: u64,
@@ -132,6 +132,8 @@ pub(crate) struct Liveness {
     next_at: Monotonic,
     /// Increases when a peer answers, connects or disconnects.
     version: u64,
+    /// Whether replicas have asked for a message since the last [`Self::send`].
+    has_news: bool,
     /// Partitions with reads that wait for answers.
     readers: Vec<PartitionId>,
     /// `None` if lease reads are not allowed here.
@@ -150,6 +152,7 @@ impl Liveness {
             number: 0,
             next_at: Monotonic(0),
             version: 0,
+            has_news: false,
             readers: Vec::new(),
             leases,
             lease_promises: BTreeMap::new(),
@@ -209,6 +212,7 @@ impl Liveness {
     /// Requests an early heartbeat for the reads of this partition, which is then notified of the answers.
     pub(crate) fn want(&mut self, partition: PartitionId) {
         self.pairs.iter_mut().for_each(|(_, pair)| pair.wanted = true);
+        self.has_news = true;
         if self.readers.last() != Some(&partition) {
             self.readers.push(partition);
         }
@@ -254,6 +258,7 @@ impl Liveness {
     pub(crate) fn end_leadership(&mut self, partition: PartitionId, generation: Generation) {
         for (_, pair) in self.pairs.iter_mut().filter(|(peer, _)| peer.holds(partition)) {
             pair.ended.push((partition, generation));
+            self.has_news = true;
         }
     }
 
@@ -261,6 +266,7 @@ impl Liveness {
     pub(crate) fn end(&mut self, node: NodeId, partition: PartitionId, generation: Generation) {
         if let Some(at) = self.holder(node, partition) {
             self.pairs[at].1.ended.push((partition, generation));
+            self.has_news = true;
         }
     }
 
@@ -368,10 +374,21 @@ impl Liveness {
         !self.pairs.is_empty() && now >= self.next_at || self.pairs.iter().any(|(_, pair)| joins(pair))
     }
 
+    /// Whether replicas have asked for a message since the last [`Self::send`].
+    pub(crate) fn has_news(&self) -> bool {
+        self.has_news
+    }
+
+    /// Whether a peer is to get an answer, or the end of a role, at the end of this turn.
+    pub(crate) fn owes_message(&self) -> bool {
+        self.pairs.iter().any(|(_, pair)| pair.to_answer > 0 || !pair.ended.is_empty())
+    }
+
     /// Whether [`Self::send`] may have anything to send now.
     pub(crate) fn may_send(&self, now: Monotonic) -> bool {
-        let has_news = |pair: &PeerLiveness| pair.wanted || pair.to_answer > 0 || !pair.ended.is_empty();
-        self.pairs.iter().any(|(_, pair)| now >= self.next_at || has_news(pair))
+        self.has_news
+            || self.owes_message()
+            || self.pairs.iter().any(|(_, pair)| now >= self.next_at || pair.wanted)
     }
 
     /// Queues the high-water mark of a partition that this shard leads, for a node that has all of its entries.
@@ -396,6 +413,7 @@ impl Liveness {
         disk: DiskState,
         mut send: impl FnMut(PeerShard, ShardHeartbeat),
     ) {
+        self.has_news = false;
         let interval = self.interval;
         self.number += u64::from(self.are_due(clock.now));
         let all = self.are_all_due(clock.now);

@@ -113,6 +113,11 @@ impl ReadScheduler {
             .map(move |peer| (peer, if paced { self.catch_up.next_at(peer) } else { now }))
     }
 
+    /// Whether [`Self::deadline`] may name a time.
+    pub(crate) fn has_work(&self) -> bool {
+        self.has_backlog || !self.sweeps.is_empty()
+    }
+
     /// The time at which the queue or [`Self::sweep`] has work, unless a read ends earlier.
     pub(crate) fn deadline(&self, load: &WalLoad, now: Monotonic) -> Option<Monotonic> {
         let sweep = (!self.sweeps.is_empty()).then(|| self.sweeps_at(load, now).map(|(_, at)| at).min());

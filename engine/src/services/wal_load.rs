@@ -13,7 +13,7 @@ const PIECE_BYTES: usize = 512 << 10;
 /// The burst allowance, as a time at the full rate.
 const BURST: Duration = Duration::from_millis(100);
 
-/// The write load of the WAL, observed in each turn.
+/// The write load of the WAL, as the shard's housekeeping observes it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WalLoad {
     bytes: u64,

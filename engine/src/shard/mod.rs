@@ -6,6 +6,8 @@
 //!
 //! | Module | Content |
 //! |---|---|
+//! | `housekeeping` | the steps of a turn that appends do not need |
+//! | `agenda` | the turns that take these steps |
 //! | `requests` | the way of a request to its replica: routing, refusals, administration, the `WriteQueue` |
 //! | `replicas` | the replicas and their pending work; messages that wait; replicas that have left |
 //! | `population` | replicas that begin and end: the catalog of logs, origins, state machines |
@@ -22,9 +24,11 @@
 //! the node opens the WAL again from disk; its replicas begin as followers (R12). The third failure within ten minutes
 //! stops the node. A lack of space does not count as a failure.
 
+mod agenda;
 mod control;
 mod disk_watch;
 pub(crate) mod files;
+mod housekeeping;
 pub(crate) mod lifecycle;
 mod network;
 mod population;
@@ -36,8 +40,9 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
+use agenda::Agenda;
 use control::ControlHost;
-use disk_watch::{DiskWatch, SPACE_QUERY};
+use disk_watch::DiskWatch;
 use lifecycle::open_wal::{OpenWal, split};
 use lifecycle::state::State;
 use lifecycle::stop::Stop;
@@ -47,7 +52,6 @@ use population::machines::Machines;
 use replicas::{ReplicaChange, Replicas};
 use requests::siblings::{NodeRequest, Siblings};
 use status::StatusView;
-use status::monitor::SymptomInputs;
 
 use crate::control::ControlPlane;
 use crate::mailbox::inbox::Commands;
@@ -63,16 +67,16 @@ use crate::model::state_machine::StateMachine;
 use crate::model::transport::{QueueLevel, Transport, TransportEvent};
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::{Context, PartitionReplica};
-use crate::request::{BusyReason, RequestError, ShardReport, SymptomKind};
-use crate::services::{ApplyThreads, RunningCall, STALLS_AFTER};
+use crate::request::{BusyReason, RequestError, SymptomKind};
+use crate::services::ApplyThreads;
 use files::steady_clock::SteadyClock;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{DiskHealth, Observation, Replica};
-use tidelog_io::{Completion, Io, IoClass, IoTag, Output, Wait};
+use tidelog_consensus::{Observation, Replica};
+use tidelog_io::{Completion, Io, IoClass, Output, Wait};
 use tidelog_types::memory::QUEUE_KEPT;
-use tidelog_types::{Clock, Monotonic, PartitionId, ReplicatedMs, ShardId, filled};
+use tidelog_types::{Clock, Monotonic, PartitionId, ReplicatedMs};
 use tidelog_wal::{RecoveryReport, Wal, WalEvent};
 
 /// The answer to a writer when the disk is full.
@@ -117,6 +121,8 @@ pub struct Shard {
     meter: status::meter::Meter,
     monitor: status::monitor::Monitor,
     control: ControlPlane,
+    agenda: Agenda,
+    /// The time that the last turn has named for the next.
     wanted: Monotonic,
     /// The readings of this turn, with the steady clock as the wall clock.
     clock: Clock,
@@ -157,6 +163,7 @@ impl Shard {
             state: State::Unopened,
             stop: Stop::NotAsked,
             meter: status::meter::Meter::default(),
+            agenda: Agenda::default(),
             wanted: clock.now,
             clock,
             completions: Vec::new(),
@@ -202,6 +209,7 @@ impl Shard {
 
     /// Applies a new view of the node.
     pub(crate) fn apply_view(&mut self, node: Arc<NodeView>) {
+        self.agenda.mark();
         let before = std::mem::replace(&mut self.node, node);
         self.control_host().follow_core(&before);
     }
@@ -223,6 +231,7 @@ impl Shard {
 
     /// Marks the node as excluded. The next turn closes the shard's channels.
     pub(crate) fn exclude(&mut self, why: ExclusionReason) {
+        self.agenda.mark();
         if let Some(open) = self.state.open_mut() {
             open.outbox.exclude(why);
         }
@@ -237,6 +246,7 @@ impl Shard {
     pub(crate) fn request_turn(&mut self, io: &mut dyn Io) -> Monotonic {
         self.clock = self.steady.read(io.clock());
         self.wanted = self.clock.now;
+        self.agenda.mark();
         self.wanted
     }
 
@@ -332,6 +342,7 @@ impl Shard {
     /// Begins a clean stop: leaderships are transferred, new work is refused, work in flight drains, and the WAL is
     /// closed.
     pub fn stop(&mut self) {
+        self.agenda.mark();
         self.stop.begin(self.clock.now, self.options.replication.election_timeout);
     }
 
@@ -368,31 +379,55 @@ impl Shard {
     ) -> Result<Turn, Error> {
         // Completions come first, so that time-outs are judged with everything that has arrived.
         self.poll(io, wait);
+        self.network.transport.tick(io, &mut self.network.events);
+        if let Some(open) = self.state.open_mut() {
+            open.wal.tick(io, &mut self.wal_events);
+        }
+        self.handle_wal_events(io);
         // A failed WAL is dropped before any further input can reach its replicas.
-        self.maintain(io)?;
-        self.poll_machines(io)?;
+        if self.agenda.is_due() {
+            self.maintain(io)?;
+        }
+        if self.population.machines.threads.deadline(self.clock.now).is_some_and(|at| at <= self.clock.now) {
+            self.resume_machines(io)?;
+        }
         // A new partition begins before the inputs for it are taken.
-        self.follow_catalog(io)?;
+        if self.agenda.is_due() {
+            self.follow_catalog(io)?;
+        }
         self.take_inputs(io, shard_events);
         // The replicas' timers run after the inputs, so that a peer whose message has arrived does not count as silent.
-        self.run_due_work(io, shard_events);
+        if self.may_have_timers() {
+            self.tick_replicas(io);
+        }
+        if self.agenda.is_due() {
+            self.run_services(io, shard_events);
+        }
+        if self.agenda.is_due() || self.state.open().is_some_and(|open| open.reads.waiting() > 0) {
+            self.serve_reads(io);
+        }
         // An exclusion closes the channels before the messages of this turn can leave.
-        self.handle_violations(io, shard_events);
+        if self.agenda.is_due() {
+            self.handle_violations(io, shard_events);
+        }
         // Everything that the turn has appended goes into one batch.
         self.write_and_send(io);
-        self.state.check_machines()?;
-        self.state.wake_answered();
-        if let Stop::Finishing { until } = self.stop
-            && (self.state.drained() || self.clock.now >= until)
-        {
-            let closed = self.close(io);
-            self.publish_metrics(io);
-            return closed.map(|()| Turn::Stopped);
+        if self.agenda.is_due() && self.end_housekeeping(io)? {
+            return Ok(Turn::Stopped);
         }
-        self.publish_metrics(io);
+        if self.agenda.has_metrics() {
+            self.publish_metrics();
+        }
+        self.state.wake_answered();
+        self.meter.turn_ends(self.clock.now, io.moment());
         // A deadline in the past counts as now, so that the next turn does not appear late because of it.
         self.wanted = self.deadline().max(self.clock.now);
         Ok(Turn::Until(self.wanted))
+    }
+
+    /// Whether the last turn has done housekeeping. Only such a turn changes anything that concerns the node.
+    pub(crate) fn has_kept_house(&self) -> bool {
+        self.agenda.is_due()
     }
 
     // --- the phases of a turn ----------------------------------------------------------------------------
@@ -403,149 +438,154 @@ impl Shard {
             (Some(delay), Wait::Until(deadline)) => Wait::Briefly(delay.min(deadline)),
             _ => wait,
         };
-        let mut completions = std::mem::take(&mut self.completions);
-        io.poll(wait, &mut completions);
+        io.poll(wait, &mut self.completions);
         self.clock = self.steady.read(io.clock());
-        self.notice_pause();
+        self.agenda.begin_turn(self.clock.now);
         if let Some(open) = self.state.open_mut() {
             open.applying.begin(self.clock.now);
-            if open.applying.is_waited_for() {
-                let waiting = open.applying.take_waiting();
-                self.with_replicas(io, |replicas, cx| replicas.apply(cx, waiting));
-            }
         }
-        for completion in completions.drain(..) {
-            self.complete(io, completion);
+        if self.may_have_timers() {
+            self.notice_time(io);
         }
-        self.completions = completions;
-    }
-
-    /// Runs the timers of the transport, the WAL and the files, watches the disk, and changes the [`State`].
-    fn maintain(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        self.network.tick(io);
-        if let Some(open) = self.state.open_mut() {
-            open.wal.tick(io, &mut self.wal_events);
+        // Each completion needs the whole shard, so no iterator can borrow the list.
+        self.completions.reverse();
+        while let Some(class) = self.completions.last().map(|completion| completion.tag.class) {
+            self.complete(io, class, |list| list.pop().expect("the list has a last one"));
         }
-        self.handle_wal_events(io);
-        self.steady.tick(io, || newest_timestamp(self.state.open()));
-        if let Some(open) = self.state.open_mut() {
-            self.disk.watch_writes(self.clock.now, open, &self.inbox.life_cycle.events);
-            self.control.balancer.note_space(self.clock.now, open.wal.is_full());
-            if self.control.balancer.yields_leadership() && open.disk.health == DiskHealth::Steady {
-                open.disk.health = DiskHealth::Behind; // so that other nodes are preferred as leaders
-            }
-        }
-        self.state.check_machines()?;
-        self.drop_failed_wal(io);
-        self.drain(io)?;
-        self.disk.watch_space(io, self.clock.now, &mut self.state, &self.inbox.life_cycle.events);
-        Ok(())
-    }
-
-    /// Begins and drops the replicas of created and deleted logs.
-    fn follow_catalog(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        let Some(open) = self.state.open_mut() else { return Ok(()) };
-        let (network, map, stops) = (&mut self.network, self.node.map.as_ref(), self.stop.refuses_work());
-        if let Some(others) = self.population.follow_catalog(io, open, network, self.clock, map, stops)? {
-            self.complete_all(io, others);
-        }
-        Ok(())
     }
 
     /// Takes the messages of peers, and the requests of clients, of this process and of the other shards.
     fn take_inputs(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
-        if let Some(open) = self.state.open_mut().filter(|open| !open.replicas.early.is_empty()) {
-            open.replicas.receive_early(self.clock.now);
-        }
-        self.poll_new_partitions(io);
         if !self.network.events.is_empty() {
             self.handle_events(io, shard_events);
+            self.heed_notices();
         }
         if self.inbox.take_dropped()
             && let Some(open) = self.state.open_mut()
         {
             open.cancel_reads(&mut *self.network.transport, Vec::new());
         }
-        self.with_replicas(io, |replicas, cx| {
-            replicas.deliver(cx);
-            replicas.process_heartbeats(cx);
-        });
-        if let Some(open) = self.state.open_mut() {
-            self.population.follow_members(io, open, &mut self.network, self.clock);
+        if self.state.open().is_some_and(|open| open.replicas.has_deliveries()) {
+            self.with_replicas(io, Replicas::deliver);
+            self.heed_notices();
         }
-        self.poll_new_partitions(io);
+        if self.agenda.is_due() {
+            self.follow_peers(io);
+        }
         self.state.wake_answered();
-        self.take_commands(io);
-        self.poll_siblings();
+        if !self.inbox.is_empty() || self.inbox.life_cycle.is_stopping() {
+            self.take_commands(io);
+            self.heed_notices();
+        }
+        if self.siblings.as_ref().is_some_and(|siblings| siblings.queue().used > 0) {
+            self.poll_siblings();
+        }
     }
 
-    /// Runs the work that depends on time or has waited for its share of a turn.
-    fn run_due_work(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
+    #[inline(never)]
+    fn tick_replicas(&mut self, io: &mut dyn Io) {
         if let Some((replicas, mut cx)) = split(&mut self.state, io, &mut self.network, self.clock) {
             replicas.tick(&mut cx, self.node.map.as_deref());
         }
-        if self.stop.has_begun() {
-            let open = split(&mut self.state, io, &mut self.network, self.clock);
-            let transfer =
-                open.map(|(replicas, mut cx)| move |left| replicas.transfer_leaderships(&mut cx, left));
-            self.stop.advance(self.clock.now, self.options.replication.heartbeat, transfer);
-        }
-        let mut host = self.control_host();
-        host.balance_leaders(io);
-        host.run_controller(io, shard_events);
-        self.send_commands(io);
-        if let Some(open) = self.state.open_mut()
-            && (open.snapshots.has_work() || open.replicas.want_snapshots() || open.outbox.has_news())
-        {
-            let (replicas, snapshots, mut cx) = open.split(io, &mut self.network, self.clock);
-            replicas.run_snapshots(&mut cx, snapshots);
-        }
-        if let Some(open) = self.state.open_mut() {
-            open.reads.begin_turn();
-            if open.reads.waiting() > 0 {
-                self.with_replicas(io, Replicas::serve_reads);
-            }
+        self.heed_core_and_notices();
+    }
+
+    #[inline(never)]
+    fn serve_reads(&mut self, io: &mut dyn Io) {
+        let Some(open) = self.state.open_mut() else { return };
+        open.reads.begin_turn();
+        if open.reads.waiting() > 0 {
+            self.with_replicas(io, Replicas::serve_reads);
+            self.heed_notices();
+            self.agenda.mark_metrics();
         }
     }
 
     /// Submits the batch, feeds the peers, publishes the marks, and flushes the sockets. The shard heartbeats follow
     /// the other messages, so that none of those overtakes them.
     fn write_and_send(&mut self, io: &mut dyn Io) {
-        if let Some(open) = self.state.open_mut() {
-            let (replicas, _, mut cx) = open.split(io, &mut self.network, self.clock);
+        if self.state.open().is_some_and(|open| open.outbox.has_blocked()) {
+            self.with_replicas(io, Replicas::write_blocked);
+        }
+        if let Some((replicas, mut cx)) = split(&mut self.state, io, &mut self.network, self.clock) {
             replicas.write_batch(&mut cx, !self.stop.refuses_work());
-            let (now, mut led_otherwise) = (self.clock.now, false);
-            let period_ended = replicas.visit_touched(&mut cx, |id, change| {
-                if let ReplicaChange::Leadership(Leadership { generation, leader, role }) = change {
-                    // Events and metrics are of the partitions that programs have handles to.
-                    if id != PartitionId::CORE {
-                        let events = &self.inbox.life_cycle.events;
-                        events.publish(crate::Event::Leadership { partition: id, generation, leader, role });
-                        self.meter.leadership_changed(role);
-                    }
-                    led_otherwise = true;
-                }
-                self.control.controller.note_change(now, id);
-            });
-            if period_ended {
-                self.network.events.shrink_to(QUEUE_KEPT);
-                self.wal_events.shrink_to(QUEUE_KEPT);
+            if replicas.has_visits() || self.agenda.is_due() {
+                self.visit_touched(io);
             }
-            if led_otherwise {
-                self.control.balancer.note_change(now);
-                self.inbox.life_cycle.wake_tasks();
+        }
+        if let Some(open) = self.state.open_mut() {
+            self.network.transport.note_durable(open.wal.epoch(), open.wal.reported_batch());
+            self.disk.health.note_oldest(open.oldest_write());
+            if self.meter.lacks_batches(open) {
+                self.agenda.mark_metrics();
             }
-            open.send_heartbeats(&mut *self.network.transport, self.clock);
+            if open.has_backlog() {
+                self.agenda.mark();
+            }
+            if self.agenda.is_due() {
+                open.send_heartbeats(&mut *self.network.transport, self.clock);
+            }
         }
         self.network.transport.flush(io);
     }
 
     // --- the steps of the phases -------------------------------------------------------------------------
 
-    /// Calls `step` with the replicas and their context, if the WAL is open.
+    /// Whether a timer may have expired. The time that the last turn has named covers all timers that only appends have set.
+    fn may_have_timers(&self) -> bool {
+        self.agenda.is_due() || self.clock.now >= self.wanted
+    }
+
+    /// Lets the rest of this turn act on the notices that a call of replicas has left.
+    #[inline]
+    fn heed_notices(&mut self) {
+        if self.state.open().is_some_and(OpenWal::has_notices) {
+            self.agenda.mark();
+        }
+    }
+
+    /// Like [`Self::heed_notices`], after a call that may have reached the core without any input.
+    fn heed_core_and_notices(&mut self) {
+        self.heed_notices();
+        if self.has_core_news() {
+            self.agenda.mark();
+        }
+    }
+
+    /// Calls `step` with the replicas and their context, if the WAL is open. The context is large, so it is built out of line.
+    #[inline(never)]
     fn with_replicas(&mut self, io: &mut dyn Io, step: impl FnOnce(&mut Replicas, &mut Context<'_>)) {
         if let Some((replicas, mut cx)) = split(&mut self.state, io, &mut self.network, self.clock) {
             step(replicas, &mut cx);
+        }
+    }
+
+    #[inline(never)]
+    fn visit_touched(&mut self, io: &mut dyn Io) {
+        let Some((replicas, mut cx)) = split(&mut self.state, io, &mut self.network, self.clock) else {
+            return;
+        };
+        let (now, mut led_otherwise) = (self.clock.now, false);
+        let period_ended = replicas.visit_touched(&mut cx, |id, change| {
+            if let ReplicaChange::Leadership(Leadership { generation, leader, role }) = change {
+                // Events and metrics are of the partitions that programs have handles to.
+                if id != PartitionId::CORE {
+                    let events = &self.inbox.life_cycle.events;
+                    events.publish(crate::Event::Leadership { partition: id, generation, leader, role });
+                    self.meter.leadership_changed(role);
+                }
+                led_otherwise = true;
+            }
+            self.control.controller.note_change(now, id);
+            self.agenda.mark();
+        });
+        if period_ended {
+            self.network.events.shrink_to(QUEUE_KEPT);
+            self.wal_events.shrink_to(QUEUE_KEPT);
+        }
+        if led_otherwise {
+            self.control.balancer.note_change(now);
+            self.inbox.life_cycle.wake_tasks();
         }
     }
 
@@ -562,43 +602,68 @@ impl Shard {
         }
     }
 
+    #[inline]
     fn handle_wal_events(&mut self, io: &mut dyn Io) {
-        let Some(open) = self.state.open_mut().filter(|_| !self.wal_events.is_empty()) else { return };
+        if !self.wal_events.is_empty() {
+            self.pass_wal_events(io);
+        }
+    }
+
+    #[inline(never)]
+    fn pass_wal_events(&mut self, io: &mut dyn Io) {
+        let Some(open) = self.state.open_mut() else { return };
+        let is_append = |event: &WalEvent| matches!(event, WalEvent::Durable { partition, .. } if *partition != PartitionId::CORE);
+        if !self.wal_events.iter().all(is_append) {
+            self.agenda.mark();
+        }
         let (replicas, _, mut cx) = open.split(io, &mut self.network, self.clock);
         let hub = &self.inbox.life_cycle.events;
         if let Some(failure) = replicas.handle_wal_events(&mut cx, &mut self.wal_events, hub) {
             open.failure = Some(failure);
         }
+        self.heed_notices();
     }
 
     /// Passes the answers of the other shards back.
+    #[inline(never)]
     fn poll_siblings(&mut self) {
         let Some(siblings) = &mut self.siblings else { return };
         let gathered =
             siblings.poll(self.clock.now, |origin, response| self.network.answer(origin, response));
         for NodeRequest { origin, request, parts, missing, .. } in gathered {
+            self.agenda.mark();
             let response = self.merge_replies(&request, parts, missing);
             self.network.answer(origin, response);
         }
     }
 
-    /// Resumes the replicas whose state machines have ended a call, and reports the calls that do not end.
+    /// Resumes the replicas whose state machines have ended a call.
     ///
     /// # Errors
     /// If a call has panicked.
-    fn poll_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        let (threads, now) = (&mut self.population.machines.threads, self.clock.now);
-        threads.watch(now, |&RunningCall { partition, call, .. }| {
-            tracing::warn!(%partition, call, "a call of the state machine has not returned for {} s", STALLS_AFTER.as_secs());
-            self.inbox.life_cycle.events.publish(crate::Event::MachineStalled { partition, call });
-        });
-        if threads.deadline(now).is_some_and(|at| at <= now) {
-            let mut others = Vec::new();
-            let done = threads.take_done(io, &mut others)?;
+    #[inline(never)]
+    fn resume_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
+        let mut others = Vec::new();
+        let done = self.population.machines.threads.take_done(io, &mut others)?;
+        if !others.is_empty() || io.clock().now != self.clock.now {
             self.complete_all(io, others);
-            self.with_replicas(io, |replicas, cx| replicas.apply(cx, done));
         }
+        self.with_replicas(io, |replicas, cx| replicas.apply(cx, done));
+        self.heed_core_and_notices();
         Ok(())
+    }
+
+    /// Handles the time that has passed since the last turn, before any completion.
+    #[inline(never)]
+    fn notice_time(&mut self, io: &mut dyn Io) {
+        if self.disk.health.deadline().is_some_and(|at| self.clock.now >= at) {
+            self.agenda.mark();
+        }
+        self.notice_pause();
+        if let Some(open) = self.state.open_mut().filter(|open| open.applying.is_waited_for()) {
+            let waiting = open.applying.take_waiting();
+            self.with_replicas(io, |replicas, cx| replicas.apply(cx, waiting));
+        }
     }
 
     /// Detects a pause of this process, whose silence must not count against its peers (R7).
@@ -606,6 +671,7 @@ impl Shard {
         let late = self.clock.now.since(self.wanted);
         self.meter.turn_begins(late);
         if late > self.options.replication.election_timeout / 2 {
+            self.agenda.mark();
             self.meter.paused();
             if !self.monitor.has(SymptomKind::NodeSlow) {
                 tracing::warn!(
@@ -624,128 +690,60 @@ impl Shard {
         }
     }
 
-    fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
-        if completion.tag == IoTag::engine(SPACE_QUERY) {
-            return self.disk.space_reported(self.clock.now, &mut self.state, &completion);
-        }
-        match (completion.tag.class, &mut self.state) {
-            _ if completion.tag == IoTag::time() => self.steady.complete(io, completion.result),
-            (IoClass::Net | IoClass::Peers, _) => self.network.complete(io, completion),
+    /// Passes a completion of this class to its owner. It is large, so `take` moves it only when the owner is known.
+    #[inline(always)]
+    fn complete(
+        &mut self,
+        io: &mut dyn Io,
+        class: IoClass,
+        take: impl FnOnce(&mut Vec<Completion>) -> Completion,
+    ) {
+        match (class, &mut self.state) {
+            (IoClass::Net, _) => {
+                self.network.transport.complete(io, take(&mut self.completions), &mut self.network.events)
+            }
             (IoClass::Wal, State::Open(open)) => {
+                let completion = take(&mut self.completions);
                 if let Ok(Output::Read { bytes, .. }) = completion.result {
                     self.meter.wal_read(bytes);
                 }
                 open.wal.complete(io, completion, &mut self.wal_events);
                 self.meter.wal_completed(open, self.options.admin.slow_write);
+                self.agenda.mark_metrics();
                 self.handle_wal_events(io);
             }
-            (IoClass::Engine, State::Open(open)) => open.snapshots.complete(completion, self.clock.now),
-            (IoClass::Wal | IoClass::Engine, State::Draining(draining)) => draining.complete(io, completion),
-            _ => {}
+            _ => {
+                let completion = take(&mut self.completions);
+                self.complete_rare(io, completion);
+            }
         }
     }
 
-    /// Acts on the protocol violations and the exclusion that this turn's messages have revealed.
-    fn handle_violations(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
-        if let Some(level) = self.control.level_raise.take_accepted() {
-            shard_events.push(ShardEvent::Raise(level));
-        }
-        let Some(open) = self.state.open_mut().filter(|open| open.outbox.has_news()) else { return };
-        let accused = open.outbox.take_violations();
-        let excluded = open.outbox.take_exclusion();
-        for (peer, partition, why) in accused {
-            self.network.transport.report_violation(io, peer, partition, why);
-        }
-        let (Some(excluded), Some(open)) = (excluded, self.state.open_mut()) else { return };
-        // Close the channels before anything else is sent, which drops what this turn has queued. The node makes the
-        // exclusion durable.
-        self.network.transport.excluded(io);
-        open.is_excluded = true;
-        open.replicas.partitions.iter_mut().for_each(|p| p.observe(self.clock.now, Observation::Excluded));
-        open.replicas.touch_all();
-        shard_events.push(ShardEvent::Excluded(excluded));
-    }
-
+    #[inline(never)]
     fn handle_events(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
-        let mut events = std::mem::take(&mut self.network.events);
         let mut cancelled = Vec::new();
-        for event in events.drain(..) {
+        // Events are large, so each is moved only when its kind is known.
+        self.network.events.reverse();
+        while let Some(event) = self.network.events.last() {
             match event {
-                TransportEvent::Hello { hello, dialled, admitted } => {
-                    self.control.directories.connected(hello.node, hello.incarnation, hello.feature_level);
-                    // Shard 0 of a node speaks for the node.
-                    if hello.shard == 0 {
-                        shard_events.push(ShardEvent::Hello { hello: *hello, dialled, admitted });
+                TransportEvent::Peer { message, .. } => {
+                    if message.partition == PartitionId::CORE {
+                        self.agenda.mark();
                     }
-                }
-                TransportEvent::Remember(known) => self.network.peer_memory.store(io, known.encode()),
-                TransportEvent::Learned(learned) => shard_events.push(ShardEvent::Learned(learned)),
-                TransportEvent::Sought { node, found } => self.control.admission.found(node, found),
-                TransportEvent::Up(peer) => {
-                    self.network.connected.insert(peer);
-                    if let Some(open) = self.state.open() {
-                        self.control.directories.note_accepted(peer.node, open.wal.epoch());
-                    }
-                    shard_events.push(ShardEvent::Up(peer.node));
-                    if let Some(open) = self.state.open_mut() {
-                        open.replicas.peer_up(
-                            &mut open.liveness,
-                            self.clock,
-                            peer,
-                            self.options.replication.election_timeout,
-                        );
-                    }
-                }
-                TransportEvent::Down(peer) => {
-                    self.network.connected.remove(&peer);
-                    if !self.network.connected.iter().any(|other| other.node == peer.node) {
-                        self.control.directories.disconnected(peer.node);
-                    }
-                    if peer.shard == ShardId(0) {
-                        shard_events.push(ShardEvent::Down(peer.node));
-                    }
-                    if let Some(open) = self.state.open_mut() {
-                        open.replicas.peer_down(&mut open.liveness, self.clock, peer);
-                    }
-                }
-                TransportEvent::Ended(peer) => {
-                    if let Some(open) = self.state.open_mut() {
-                        open.replicas.peer_ended(self.clock, peer, self.options.replication.election_timeout);
-                    }
-                }
-                TransportEvent::Refused { node, reason, verdict } => {
-                    if self.network.addresses.peers().any(|peer| peer == node) {
-                        shard_events.push(ShardEvent::Refused(node, reason));
-                        verdict
-                            .into_iter()
-                            .for_each(|verdict| self.control_host().note_expelled(node, verdict));
-                    }
-                }
-                TransportEvent::Peer { from, message } => {
                     // A peer that is wrong about the number of shards here sends to the wrong one.
-                    if let Some(open) =
-                        self.state.open_mut().filter(|_| self.options.is_here(message.partition))
+                    let open = self.state.open_mut().filter(|_| self.options.is_here(message.partition));
+                    if let Some(TransportEvent::Peer { from, message }) = self.network.events.pop()
+                        && let Some(open) = open
                     {
                         open.replicas.receive(from.node, message);
                     }
                 }
-                TransportEvent::ShardHeartbeat { from, heartbeat } => {
-                    if let Some(open) = self.state.open_mut() {
-                        open.replicas.receive_heartbeat(from, heartbeat);
+                TransportEvent::Request { .. } => {
+                    if let Some(TransportEvent::Request { client, request }) = self.network.events.pop() {
+                        self.take_request(io, Origin::Client(client), request);
                     }
                 }
-                TransportEvent::Request { client, request } => {
-                    self.take_request(io, Origin::Client(client), request)
-                }
-                TransportEvent::Cancelled { client } => cancelled.push(client),
-                TransportEvent::ClientGone { connection } => {
-                    self.siblings.iter_mut().for_each(|siblings| siblings.forget(connection));
-                    if let Some(open) = self.state.open_mut() {
-                        open.forget_readers(
-                            |origin| matches!(origin, Origin::Client(of) if of.connection == connection),
-                        );
-                    }
-                }
+                _ => self.handle_rare_event(io, &mut cancelled, shard_events),
             }
         }
         self.pass_writes(io);
@@ -754,71 +752,39 @@ impl Shard {
         {
             open.cancel_reads(&mut *self.network.transport, cancelled);
         }
-        self.network.events = events;
     }
 
-    /// Publishes the counters and the current gauges at the end of a turn.
-    fn publish_metrics(&mut self, io: &dyn Io) {
-        let mut now = self.meter.read(self.state.open());
-        let free = self.state.open().and_then(|open| open.wal.free_bytes());
-        now.free_bytes = free.or(self.disk.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
-        now.requests_waiting =
-            (self.inbox.len() + self.state.open().map_or(0, |open| open.replicas.writes.paced())) as u64;
-        (now.stalls, now.stalled_ms) = (self.disk.health.stalls(), self.disk.health.stalled_ms());
-        self.inbox.metrics.publish(&now);
-        self.meter.turn_ends(io.moment().since(self.clock.now), &now);
-        if self.monitor.is_due(self.clock.now) {
-            self.run_monitor();
-        }
-    }
-
-    /// Lets the monitor count some replicas, and gives it the figures for a report if one is due.
-    #[cold]
-    fn run_monitor(&mut self) {
-        let (now, open, map) = (self.clock.now, self.state.open(), self.node.map.as_deref());
-        if !self.monitor.count(self.clock, open, map) {
-            return;
-        }
-        let node = self.options.node;
-        let report = filled!(ShardReport {
-            shard: self.options.shard.get(),
-            uptime_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
-            leaves: self.is_stop_requested() || map.is_some_and(|map| map.leaves(node) || map.is_gone(node)),
-            metrics: self.inbox.metrics.load(),
-            traffic: self.network.transport.traffic(),
-            queues: self.status().shard_bounds(),
-            ..self.meter.report(open)
-        });
-        let scene = SymptomInputs {
-            now,
-            open,
-            steady: &self.steady,
-            delays: std::mem::take(&mut self.meter.delays),
-            is_full: self.state.lacks_space().is_some() || open.is_some_and(|open| open.wal.is_full()),
-            moves: map.into_iter().flat_map(|map| self.control.controller.waits(now, map)).collect(),
-        };
-        self.inbox.metrics.publish_report(self.monitor.complete(report, &scene));
-    }
-
-    fn deadline(&self) -> Monotonic {
-        let far = self.clock.now.after(Duration::from_secs(1));
+    /// Publishes the counters and the gauges.
+    #[inline(never)]
+    fn publish_metrics(&mut self) {
         let open = self.state.open();
-        Monotonic::earliest([
-            self.network.deadline(),
-            open.and_then(|open| open.deadline(self.clock.now)),
-            open.and(self.disk.health.deadline()),
-            self.state.deadline(self.clock.now),
-            self.stop.deadline(),
-            open.filter(|_| !self.stop.has_begun()).and_then(|_| self.control.balancer.deadline()),
-            self.siblings.as_ref().and_then(Siblings::deadline),
-            open.and(self.control.controller.deadline()),
-            self.disk.space.deadline(),
-            self.population.machines.threads.deadline(self.clock.now),
-            (self.population.has_steps_left && open.is_some()).then_some(self.clock.now),
-            // Commands stay in the inbox at the bound of a turn, and behind a line of writes that may have moved since.
-            (!self.inbox.is_empty() && !open.is_some_and(|open| open.replicas.writes.closes_inbox()))
-                .then_some(self.clock.now),
-        ])
-        .map_or(far, |first| first.min(far))
+        let waiting = self.inbox.len() + open.map_or(0, |open| open.replicas.writes.paced());
+        let now = self.meter.update(open, waiting);
+        self.inbox.metrics.publish(now);
+        // A queue may become empty without any I/O.
+        self.agenda.published_metrics(now.requests_waiting | now.reads_waiting > 0);
+        // A new segment has taken space.
+        if open.and_then(|open| open.wal.free_bytes()).is_some_and(|free| free != now.free_bytes) {
+            self.agenda.mark();
+        }
+    }
+
+    /// The time of the next turn. Only the parts that an append changes are asked.
+    fn deadline(&self) -> Monotonic {
+        let (now, mut first) = (self.clock.now, self.agenda.deadline());
+        let mut wake_by = |at: Option<Monotonic>| first = at.map_or(first, |at| first.min(at));
+        wake_by(self.network.transport.deadline());
+        wake_by(self.population.machines.threads.deadline(now));
+        let open = self.state.open();
+        if let Some(open) = open {
+            wake_by(open.wal.deadline());
+            wake_by(open.returning.deadline());
+            wake_by(open.replicas.deadline(&open.wal, now));
+            wake_by(self.disk.health.deadline());
+        }
+        // Commands stay in the inbox at the bound of a turn, and behind a line of writes that may have moved since.
+        let has_commands =
+            !self.inbox.is_empty() && !open.is_some_and(|open| open.replicas.writes.closes_inbox());
+        if has_commands { now } else { first }
     }
 }

@@ -9,7 +9,7 @@ use crate::model::transport::{PeerShard, Transport, TransportEvent};
 use crate::request::Response;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidelog_io::{Completion, Io, IoClass, IoTag};
+use tidelog_io::{Completion, Io, IoTag};
 use tidelog_types::Monotonic;
 
 /// The transport, the peers, and the files that remember them.
@@ -61,31 +61,23 @@ impl Network {
         }
     }
 
-    /// Handles a completed operation of the transport or of one of the files.
-    #[inline]
+    /// Handles a completed operation of one of the files.
     pub(super) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
         match completion.tag {
-            tag if tag.class == IoClass::Net => self.transport.complete(io, completion, &mut self.events),
             tag if tag == IoTag::addresses() => self.address_file.complete(io, completion.result),
             _ => self.peer_memory.complete(io, completion.result),
         }
     }
 
-    /// Runs the timers of the transport, and repeats failed writes of the files.
-    #[inline]
-    pub(super) fn tick(&mut self, io: &mut dyn Io) {
-        self.transport.tick(io, &mut self.events);
+    /// Repeats failed writes of the files.
+    pub(super) fn retry_files(&mut self, io: &mut dyn Io) {
         self.peer_memory.tick(io);
         self.address_file.tick(io);
     }
 
-    #[inline]
+    /// The time at which [`Self::retry_files`] has work.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
-        Monotonic::earliest([
-            self.transport.deadline(),
-            self.peer_memory.deadline(),
-            self.address_file.deadline(),
-        ])
+        Monotonic::earliest([self.peer_memory.deadline(), self.address_file.deadline()])
     }
 }
 

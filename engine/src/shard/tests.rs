@@ -122,7 +122,7 @@ fn neither_a_start_nor_a_reopened_log_is_taken_for_a_pause() {
             process.run_for(Duration::from_secs(5)).unwrap();
             assert_eq!(process.failures(), 1, "the WAL was reopened");
         }
-        assert_eq!(process.node.shard().meter.read(None).pauses, 0, "start {start}");
+        assert_eq!(process.node.shard().inbox.metrics.load().pauses, 0, "start {start}");
     }
 }
 
@@ -182,4 +182,27 @@ fn a_node_in_steady_state_writes_little_more_than_its_payload() {
     let payload = (100 << 10) * PAYLOAD as u64;
     // Record headers take 6 %; the rest is the ends of batches, marks and checkpoints.
     assert!(written * 100 <= payload * 113, "{written} bytes written for {payload}");
+}
+
+#[test]
+fn most_appends_cause_no_housekeeping_and_an_unmarked_service_is_found() {
+    let world = World::new(1);
+    let mut process = Process::open_with(&world, options(keep()), false).unwrap().unwrap();
+    process.run_for(Duration::from_secs(5)).unwrap();
+    let mut appends = 0..100;
+    for _ in 0..50 {
+        loop {
+            appends.next().expect("most appends end in a turn without housekeeping");
+            process.append(b"one").unwrap();
+            assert_eq!(process.node.shard().overlooked_work(), None);
+            if !process.node.shard().has_kept_house() {
+                break;
+            }
+        }
+    }
+    let shard = process.node.shard_mut();
+    shard.control.controller.expedite(shard.clock.now);
+    assert_eq!(shard.overlooked_work(), Some("a deadline"));
+    shard.state.open_mut().unwrap().snapshots.want(P);
+    assert_eq!(shard.overlooked_work(), Some("the snapshots"));
 }

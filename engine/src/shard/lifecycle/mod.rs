@@ -161,8 +161,9 @@ impl Shard {
     pub(crate) fn complete_all(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
         self.clock = self.steady.read(io.clock());
         self.wanted = self.wanted.max(self.clock.now);
+        self.agenda.mark();
         for completion in others {
-            self.complete(io, completion);
+            self.complete(io, completion.tag.class, |_| completion);
         }
         self.drop_failed_wal(io);
     }
@@ -179,9 +180,10 @@ impl Shard {
     pub(super) fn complete_except_wal(&mut self, io: &mut dyn Io, others: Vec<Completion>) {
         self.clock = self.steady.read(io.clock());
         self.wanted = self.wanted.max(self.clock.now);
+        self.agenda.mark();
         for completion in others {
             if matches!(completion.tag.class, IoClass::Net | IoClass::Peers) {
-                self.complete(io, completion);
+                self.complete(io, completion.tag.class, |_| completion);
             }
         }
     }

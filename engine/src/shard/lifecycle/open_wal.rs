@@ -4,7 +4,7 @@ use super::recovery::InitialPlacement;
 use super::state::State;
 use crate::model::options::Options;
 use crate::model::transport::{PeerShard, Transport};
-use crate::replica::queued::{BATCH_BYTES_ENOUGH, QueuedRequest};
+use crate::replica::queued::{BATCH_BYTES_ENOUGH, Blocked, QueuedRequest};
 use crate::replica::{ApplyBudget, Context, Outbox, Scratch};
 use crate::services::{BatchDelay, LeaseSettings, Liveness, ReadScheduler, WalLoad};
 use crate::shard::network::Network;
@@ -43,7 +43,7 @@ pub(in crate::shard) struct OpenWal {
     scratch: Scratch,
     pub(in crate::shard) replicas: Replicas,
     pub(in crate::shard) snapshots: Snapshots,
-    /// The health of the disk, as of this turn.
+    /// The health of the disk, as of the last housekeeping.
     pub(in crate::shard) disk: DiskState,
     /// The time since which steps have waited for room while the WAL has no write in flight that would make any.
     blocked_since: Option<Monotonic>,
@@ -109,7 +109,7 @@ impl OpenWal {
     }
 
     /// Borrows the parts separately.
-    #[inline]
+    #[inline(always)]
     pub(in crate::shard) fn split<'a>(
         &'a mut self,
         io: &'a mut dyn Io,
@@ -145,13 +145,44 @@ impl OpenWal {
         let writing = self.wal.writing_since();
         let waits = self.replicas.waits_for_room() || self.outbox.has_blocked();
         self.blocked_since = (waits && writing.is_none()).then(|| self.blocked_since.unwrap_or(now));
-        writing.or(self.blocked_since)
+        self.oldest_write()
+    }
+
+    /// The start time of the oldest write that is not durable.
+    #[inline]
+    pub(in crate::shard) fn oldest_write(&self) -> Option<Monotonic> {
+        self.wal.writing_since().or(self.blocked_since)
+    }
+
+    /// Whether steps waited for room in an idle WAL at the last [`Self::observe_writes`].
+    pub(in crate::shard) fn is_blocked(&self) -> bool {
+        self.blocked_since.is_some()
+    }
+
+    /// Whether replicas have left work that the housekeeping must do before this turn's batch.
+    #[inline]
+    pub(in crate::shard) fn has_notices(&self) -> bool {
+        self.outbox.has_news() || !self.replicas.strays.is_empty() || self.replicas.writes.has_holds()
+    }
+
+    /// Whether replicas have left any work for the housekeeping. It covers every service that a [`Context`] can give work.
+    #[inline(always)]
+    pub(in crate::shard) fn has_backlog(&self) -> bool {
+        self.has_notices()
+            || self.outbox.has_blocked()
+            || self.liveness.has_news()
+            || self.reads.has_work()
+            || self.applying.is_waited_for()
+            || self.replicas.want_snapshots()
+            || self.replicas.waiting_bytes() > 0
+            || self.replicas.writes.blocked() == Some(Blocked::NoRoom)
     }
 
     /// Queues the shard heartbeats that are due, and the answers to those of this turn.
+    #[cold]
+    #[inline(never)]
     pub(in crate::shard) fn send_heartbeats(&mut self, transport: &mut dyn Transport, clock: Clock) {
         let opening = self.wal.epoch();
-        transport.note_durable(opening, self.wal.reported_batch());
         if !self.liveness.may_send(clock.now) {
             return;
         }
@@ -194,14 +225,12 @@ impl OpenWal {
         self.reads.waiting() == 0 && self.replicas.are_idle()
     }
 
-    /// The earliest time at which one of the parts has work without any input.
-    pub(in crate::shard) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
+    /// The earliest time at which one of the parts needs the housekeeping without any input.
+    pub(in crate::shard) fn housekeeping_deadline(&self, now: Monotonic) -> Option<Monotonic> {
         Monotonic::earliest([
-            self.wal.deadline(),
             self.snapshots.deadline(),
-            self.replicas.deadline(&self.wal, &self.snapshots, now),
+            self.replicas.housekeeping_deadline(&self.snapshots, now),
             self.liveness.deadline(),
-            self.returning.deadline(),
             self.reads.deadline(&self.load, now),
             self.applying.is_waited_for().then_some(now),
         ])
@@ -209,6 +238,7 @@ impl OpenWal {
 }
 
 /// Splits an open WAL's state into the replicas and the context for a call into one of them.
+#[inline(always)]
 pub(in crate::shard) fn split<'a>(
     state: &'a mut State,
     io: &'a mut dyn Io,

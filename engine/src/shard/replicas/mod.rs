@@ -163,21 +163,40 @@ impl Replicas {
             && self.partitions.iter().all(|(_, p)| p.waiting() == 0)
     }
 
-    /// The time of the next tick or of the end of a wait. It is `now` if messages were released, or if the snapshots have
-    /// not heard of a replica's need yet.
-    pub(super) fn deadline(&self, wal: &Wal, snapshots: &Snapshots, now: Monotonic) -> Option<Monotonic> {
+    /// Whether [`Self::deliver`] has anything to pass on.
+    #[inline]
+    pub(super) fn has_deliveries(&self) -> bool {
+        !self.messages.is_empty() || !self.arrivals.is_empty() || !self.writes.is_empty()
+    }
+
+    /// Whether replicas wait for [`Self::visit_touched`].
+    #[inline]
+    pub(super) fn has_visits(&self) -> bool {
+        !self.touched.is_empty() || !self.unsent.is_empty()
+    }
+
+    /// Whether shard heartbeats wait for [`Self::process_heartbeats`].
+    pub(super) fn has_heartbeats(&self) -> bool {
+        !self.heartbeats.is_empty()
+    }
+
+    /// The time of the next tick. It is `now` if a stopped line of writes can move.
+    #[inline]
+    pub(super) fn deadline(&self, wal: &Wal, now: Monotonic) -> Option<Monotonic> {
+        // The batch that had enough has left.
+        let has_room =
+            self.writes.blocked() == Some(Blocked::Enough) && wal.growing_bytes() < BATCH_BYTES_ENOUGH;
+        if has_room { Some(now) } else { self.ticks.next() }
+    }
+
+    /// The end of the first hold. It is `now` if messages were released, or if the snapshots have not heard of a replica's
+    /// need yet.
+    pub(super) fn housekeeping_deadline(&self, snapshots: &Snapshots, now: Monotonic) -> Option<Monotonic> {
         // A snapshot that is wanted already waits for its own time; touching its replica does not make it due earlier.
         let is_due = self.want_snapshots()
             && (self.due.iter().any(|id| !snapshots.has(*id))
                 || self.lacking.iter().any(|id| !snapshots.is_fetching(*id)));
-        // The batch that had enough has left.
-        let has_room =
-            self.writes.blocked() == Some(Blocked::Enough) && wal.growing_bytes() < BATCH_BYTES_ENOUGH;
-        match is_due || has_room || !self.messages.is_empty() {
-            true => Some(now),
-            false if !self.writes.has_holds() => self.ticks.next(),
-            false => self.ticks.next().into_iter().chain(self.writes.deadline()).min(),
-        }
+        if is_due || !self.messages.is_empty() { Some(now) } else { self.writes.deadline() }
     }
 
     /// Answers all requests that wait for the WAL.
@@ -618,9 +637,9 @@ impl Replicas {
         }
     }
 
-    /// Writes the steps that waited for room, and submits the growing batch. With `may_wait`, the batch may wait for
-    /// writers that were just answered.
-    pub(super) fn write_batch(&mut self, cx: &mut Context<'_>, may_wait: bool) {
+    /// Writes the steps that waited for room.
+    #[cold]
+    pub(super) fn write_blocked(&mut self, cx: &mut Context<'_>) {
         for id in cx.outbox.take_blocked() {
             let Some(p) = self.partitions.get_mut(id) else { continue };
             match p.write_waiting(cx) {
@@ -628,6 +647,11 @@ impl Replicas {
                 false => self.touched.insert(id),
             }
         }
+    }
+
+    /// Submits the growing batch. With `may_wait`, the batch may wait for writers that were just answered.
+    #[inline(always)] // every turn calls it, and need not build a context for that
+    pub(super) fn write_batch(&mut self, cx: &mut Context<'_>, may_wait: bool) {
         let ready_bytes = (cx.wal.is_ready() && may_wait).then(|| cx.wal.growing_bytes());
         if cx.returning.holds(cx.clock.now, ready_bytes) {
             // The batch is submitted in a later turn.
@@ -741,6 +765,7 @@ impl Replicas {
 
     /// Visits each touched replica: it sends its entries, publishes its marks and names its next tick. Returns whether a
     /// period has ended after which idle queues give memory back.
+    #[inline(always)]
     pub(super) fn visit_touched(
         &mut self,
         cx: &mut Context<'_>,

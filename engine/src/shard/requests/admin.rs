@@ -17,6 +17,7 @@ use tidelog_types::{AppendOptions, PartitionId};
 impl Shard {
     /// Handles a request that is neither an append to a partition nor a read.
     pub(in crate::shard) fn administer(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
+        self.agenda.mark();
         if let Some(error) = self.refusals().by_core(&origin, &request) {
             return self.network.answer(origin, Err(error));
         }

@@ -2,10 +2,11 @@
 
 use crate::replica::ReplicaMetrics;
 use crate::request::{Histogram, Metrics, ShardReport};
+use crate::shard::disk_watch::DiskWatch;
 use crate::shard::lifecycle::open_wal::OpenWal;
 use std::time::Duration;
 use tidelog_consensus::Role;
-use tidelog_types::filled;
+use tidelog_types::{Monotonic, filled};
 
 /// A turn that takes this long, or begins this late, counts as lost time.
 const SLOW_TURN: Duration = Duration::from_millis(20);
@@ -24,18 +25,20 @@ pub(in crate::shard) struct Delays {
 /// The counters that persist across openings of the WAL.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct Meter {
-    /// Counters of earlier openings of the WAL, and those that the WAL does not keep.
+    /// The metrics as of the last update. Counters that the WAL does not keep are always current.
     counted: Metrics,
+    /// The metrics at the end of the last opening of the WAL.
+    before: Metrics,
     /// The number of this opening's durable writes that are in the histogram.
     writes_seen: u64,
-    /// The batches that are in the histogram, and their bytes.
-    batches_seen: (u64, u64),
+    /// The bytes that this opening had written at the last update.
+    bytes_seen: u64,
     /// The measures of earlier openings.
     measured: ReplicaMetrics,
     write_us: Histogram,
     turn_us: Histogram,
     batch_bytes: Histogram,
-    last_turn: Duration,
+    last_turn_us: u64,
     pub(in crate::shard) delays: Delays,
 }
 
@@ -52,6 +55,7 @@ impl Meter {
     }
 
     /// Records the duration of a durable write, if the WAL's last completion ended one.
+    #[inline]
     pub(in crate::shard) fn wal_completed(&mut self, open: &OpenWal, slow: Duration) {
         let writes = open.wal.writes();
         if writes != self.writes_seen {
@@ -73,23 +77,18 @@ impl Meter {
     /// Records how late a turn begins. A long turn makes the next one late, which counts once.
     #[inline]
     pub(in crate::shard) fn turn_begins(&mut self, late: Duration) {
-        if late >= SLOW_TURN || self.last_turn >= SLOW_TURN {
-            let lost = late.max(self.last_turn);
+        let lost = late.max(Duration::from_micros(self.last_turn_us));
+        if lost >= SLOW_TURN {
             self.delays.turns += lost;
             self.delays.longest_turn = self.delays.longest_turn.max(lost);
         }
     }
 
-    /// Records the duration of a turn, and the batches that it has submitted.
+    /// Records the duration of a turn.
     #[inline]
-    pub(in crate::shard) fn turn_ends(&mut self, took: Duration, now: &Metrics) {
-        self.last_turn = took;
-        self.turn_us.add_time(took);
-        let (batches, bytes) = self.batches_seen;
-        if now.batches > batches {
-            self.batch_bytes.add((now.log_bytes - bytes) / (now.batches - batches), now.batches - batches);
-            self.batches_seen = (now.batches, now.log_bytes);
-        }
+    pub(in crate::shard) fn turn_ends(&mut self, began: Monotonic, now: Monotonic) {
+        self.last_turn_us = now.0.saturating_sub(began.0) / 1000;
+        self.turn_us.add(self.last_turn_us, 1);
     }
 
     /// Returns a report with the histograms and the count of damage.
@@ -113,22 +112,15 @@ impl Meter {
 
     /// Keeps the counters of a WAL that is being closed.
     pub(in crate::shard) fn wal_closes(&mut self, open: &OpenWal) {
-        self.counted = self.with(open);
+        self.update(Some(open), 0);
+        self.count_repairs(open);
+        self.before = self.counted;
         self.measured = self.measures(open);
-        self.writes_seen = 0;
+        (self.writes_seen, self.bytes_seen) = (0, 0);
     }
 
-    /// Returns all counters, including those of the open WAL.
-    #[inline]
-    fn with(&self, open: &OpenWal) -> Metrics {
-        let (stats, scrubbed, mut all) = (open.wal.stats(), open.wal.scrubbed(), self.counted);
-        all.records += stats.records;
-        all.payload_bytes += stats.payload_bytes;
-        all.log_bytes += stats.bytes;
-        all.batches += stats.batches;
-        all.syncs += stats.syncs;
-        all.repaired += scrubbed.lost + scrubbed.moved;
-        all
+    fn count_repairs(&mut self, open: &OpenWal) {
+        self.counted.repaired = self.before.repaired + open.wal.scrubbed().lost + open.wal.scrubbed().moved;
     }
 
     /// Counts a pause of the process.
@@ -136,15 +128,53 @@ impl Meter {
         self.counted.pauses += 1;
     }
 
-    /// Returns all counters, and the gauges of the open WAL.
+    /// Whether the WAL has submitted a batch since the last update.
     #[inline]
-    pub(in crate::shard) fn read(&self, open: Option<&OpenWal>) -> Metrics {
-        let Some(open) = open else { return self.counted };
-        let mut now = self.with(open);
-        now.batches_in_flight = open.wal.stats().in_flight as u64;
-        now.reads_waiting = (open.reads.waiting() + open.wal.stats().reads) as u64;
-        now.peer_bytes_waiting = open.replicas.waiting_bytes() as u64;
-        now.disk_bytes = open.wal.disk_bytes();
+    pub(in crate::shard) fn lacks_batches(&self, open: &OpenWal) -> bool {
+        open.wal.written_bytes() != self.bytes_seen
+    }
+
+    /// Whether `published` has all I/O of the WAL, and all that was counted here.
+    pub(in crate::shard) fn is_current(&self, published: &Metrics, open: &OpenWal) -> bool {
+        let (stats, before) = (open.wal.stats(), &self.before);
+        *published == self.counted
+            && (published.batches, published.syncs)
+                == (before.batches + stats.batches, before.syncs + stats.syncs)
+    }
+
+    /// Updates the metrics that only the housekeeping follows.
+    pub(in crate::shard) fn read_disk(&mut self, open: Option<&OpenWal>, disk: &DiskWatch) {
+        open.into_iter().for_each(|open| self.count_repairs(open));
+        let (now, free) = (&mut self.counted, open.and_then(|open| open.wal.free_bytes()));
+        now.free_bytes = free.or(disk.space.reported().map(|space| space.free_bytes)).unwrap_or(0);
+        now.disk_bytes = open.map_or(0, |open| open.wal.disk_bytes());
+        now.peer_bytes_waiting = open.map_or(0, |open| open.replicas.waiting_bytes() as u64);
+        (now.stalls, now.stalled_ms) = (disk.health.stalls(), disk.health.stalled_ms());
+    }
+
+    /// Updates the metrics that appends and reads change, and returns all.
+    #[inline(always)]
+    pub(in crate::shard) fn update(&mut self, open: Option<&OpenWal>, requests_waiting: usize) -> &Metrics {
+        let (now, before) = (&mut self.counted, &self.before);
+        now.requests_waiting = requests_waiting as u64;
+        let Some(open) = open else {
+            (now.batches_in_flight, now.reads_waiting) = (0, 0);
+            return now;
+        };
+        let stats = open.wal.stats();
+        let batches = before.batches + stats.batches;
+        if batches > now.batches {
+            self.batch_bytes
+                .add((stats.bytes - self.bytes_seen) / (batches - now.batches), batches - now.batches);
+        }
+        self.bytes_seen = stats.bytes;
+        now.batches = batches;
+        now.records = before.records + stats.records;
+        now.payload_bytes = before.payload_bytes + stats.payload_bytes;
+        now.log_bytes = before.log_bytes + stats.bytes;
+        now.syncs = before.syncs + stats.syncs;
+        now.batches_in_flight = stats.in_flight as u64;
+        now.reads_waiting = (open.reads.waiting() + stats.reads) as u64;
         now
     }
 }

@@ -535,7 +535,7 @@ impl Checkers {
     }
 
     /// Checks invariants 17, 22 and 26, as far as they show at the I/O interface: operations in flight, and buffers
-    /// that the node has not returned.
+    /// that the node has not returned. Asks the shards about invariant 49.
     fn bounds(&self, node: &Node) -> Verdict {
         let Some(process) = &node.process else { return Ok(()) };
         let (ops, bytes) = process.load();
@@ -544,6 +544,10 @@ impl Checkers {
         })?;
         ensure(26, process.hurried <= HURRIED_MAX, || {
             format!("node {} wanted its next turn at once {HURRIED_MAX} times in a row", node.id)
+        })?;
+        let overlooked = process.shards().find_map(Shard::overlooked_work);
+        ensure(49, overlooked.is_none(), || {
+            format!("a turn of node {} has overlooked {}", node.id, overlooked.unwrap_or_default())
         })?;
         for (queue, length) in process.shards().flat_map(Shard::queues).map(|queue| (queue.name, queue.used))
         {
