@@ -170,11 +170,19 @@ impl Effects {
     /// Whether all effects have been drained.
     #[inline]
     pub fn is_empty(&self) -> bool {
+        self.append.len() | self.send_when_durable.len() == 0
+            && self.committed.is_none()
+            && !self.has_occasional()
+    }
+
+    /// Whether there are effects other than those that every append has: log steps, held messages and a commit.
+    #[inline]
+    pub fn has_occasional(&self) -> bool {
         let Effects {
+            append: _,
+            send_when_durable: _,
+            committed: _,
             send_now,
-            append,
-            send_when_durable,
-            committed,
             reads,
             shard_heartbeat_wanted,
             role_changed,
@@ -182,15 +190,10 @@ impl Effects {
             transfer_aborted,
             trouble,
         } = self;
-        trouble.is_empty()
-            && !shard_heartbeat_wanted
-            && transfer_aborted.is_none()
-            && send_now.is_empty()
-            && append.is_empty()
-            && send_when_durable.is_empty()
-            && committed.is_none()
-            && reads.is_empty()
-            && !role_changed
-            && deposed.is_none()
+        send_now.len() | reads.len() | trouble.len() > 0
+            || *shard_heartbeat_wanted
+            || *role_changed
+            || deposed.is_some()
+            || transfer_aborted.is_some()
     }
 }

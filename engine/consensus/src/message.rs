@@ -285,6 +285,7 @@ impl Message {
 
 impl AssertingMessage {
     /// Whether `newer` makes this message redundant, if both are sent to the same peer at the same moment.
+    #[inline]
     pub fn is_superseded_by(&self, newer: &AssertingMessage) -> bool {
         use AssertingMessage::{AppendRefused, AppendReply, HeartbeatReply, VoteReply};
         let older_is_less = match (self, newer) {

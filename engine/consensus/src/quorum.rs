@@ -30,19 +30,28 @@ pub fn agreed<T: Ord + Copy>(values: &mut [T]) -> Option<T> {
     values.get(majority(values.len()) - 1).copied()
 }
 
-/// [`agreed`] over up to [`VOTERS_MAX`] values, without allocating.
+/// [`agreed`] over the `value` of each voter, without allocating.
 ///
 /// # Panics
-/// If there are none or more than that: configurations are checked when a replica is made.
-pub(crate) fn agreed_of<T: Ord + Copy + Default>(values: impl Iterator<Item = T>) -> T {
-    let mut held = [T::default(); VOTERS_MAX];
-    let mut count = 0;
-    for value in values {
-        assert!(count < VOTERS_MAX, "more voters than a configuration may have");
-        held[count] = value;
-        count += 1;
+/// If there are no voters or more than [`VOTERS_MAX`]: configurations are checked when a replica is made.
+#[inline(always)]
+pub(crate) fn agreed_of<V: Copy, T: Ord + Copy + Default>(voters: &[V], value: impl Fn(V) -> T) -> T {
+    match *voters {
+        [only] => value(only),
+        [a, b, c] => {
+            let (a, b, c) = (value(a), value(b), value(c));
+            a.min(b).max(a.max(b).min(c))
+        }
+        _ => agreed_by_sorting(voters, value),
     }
-    agreed(&mut held[..count]).expect("a configuration has at least one voter")
+}
+
+#[inline(never)]
+fn agreed_by_sorting<V: Copy, T: Ord + Copy + Default>(voters: &[V], value: impl Fn(V) -> T) -> T {
+    let mut held = [T::default(); VOTERS_MAX];
+    let held = held.get_mut(..voters.len()).expect("more voters than a configuration may have");
+    held.iter_mut().zip(voters).for_each(|(place, voter)| *place = value(*voter));
+    agreed(held).expect("a configuration has at least one voter")
 }
 
 #[cfg(test)]
@@ -78,6 +87,13 @@ mod tests {
         assert_eq!(agreed(&mut [9, 4]), Some(4));
     }
 
+    #[test]
+    fn three_voters_agree_on_their_median_in_every_order() {
+        for mut values in (0..27).map(|n| [n % 3, n / 3 % 3, n / 9]) {
+            assert_eq!(Some(agreed_of(&values, |value| value)), agreed(&mut values));
+        }
+    }
+
     proptest! {
         #[test]
         fn agreed_is_the_highest_that_a_majority_reaches(values in proptest::collection::vec(0u64..20, 1..=9)) {
@@ -85,7 +101,7 @@ mod tests {
             let at_or_above = |x: u64| values.iter().filter(|v| **v >= x).count();
             prop_assert!(won(at_or_above(found), values.len()));
             prop_assert!(!won(at_or_above(found + 1), values.len()));
-            prop_assert_eq!(found, agreed_of(values.iter().copied()));
+            prop_assert_eq!(found, agreed_of(&values, |value| value));
         }
     }
 }

@@ -125,11 +125,13 @@ impl Applier {
     }
 
     /// The applied index as readers see it. After a restart, the state machine itself may be ahead of the marks.
+    #[inline(always)]
     pub(super) fn applied(&self, replica: &Replica) -> Index {
-        self.machine().map_or(self.floor, |_| {
-            let marks = replica.marks();
-            self.reached().min(marks.high_water.min(marks.durable))
-        })
+        if self.machine.is_none() {
+            return self.floor;
+        }
+        let marks = replica.marks();
+        self.reached().min(marks.high_water.min(marks.durable))
     }
 
     /// The last entry that the state machine does not need after a restart.
@@ -138,7 +140,7 @@ impl Applier {
     }
 
     /// The marks of the log and of the state machine, as readers see them.
-    #[inline]
+    #[inline(always)]
     pub(super) fn marks(&self, replica: &Replica) -> Marks {
         let (m, applied) = (replica.marks(), self.applied(replica));
         // A committed log start counts for readers also where entries below it are still held.
@@ -188,6 +190,12 @@ impl Applier {
     /// Records that the entries up to `high_water` are committed.
     pub(super) fn committed(&mut self, high_water: Index) {
         self.waiting.committed(high_water);
+    }
+
+    /// Whether a request waits although its entry is committed.
+    #[inline]
+    pub(super) fn has_committed_waiters(&self) -> bool {
+        !self.waiting.is_empty() && self.waiting.has_waiter_up_to(self.waiting.committed_to())
     }
 
     /// Answers the appends whose entries are committed but will not be applied while they wait.

@@ -23,11 +23,17 @@ use tidelog_wal::Wal;
 pub(crate) struct Scratch {
     /// The effects of the current step.
     pub(super) effects: Effects,
-    /// The headers of the records in the current message. `changes` has the content of those that change the members.
-    pub(super) metas: Vec<EntryMeta>,
-    pub(super) changes: Vec<(Index, Reconfiguration)>,
+    /// The current message borrows them.
+    pub(super) headers: Option<Box<Headers>>,
     /// The result of an entry that is applied on the shard.
     pub(super) results: Results,
+}
+
+/// The headers of the records in a message. `changes` has the content of those that change the members.
+#[derive(Debug, Default)]
+pub(super) struct Headers {
+    pub(super) metas: Vec<EntryMeta>,
+    pub(super) changes: Vec<(Index, Reconfiguration)>,
 }
 
 impl Scratch {
@@ -79,6 +85,7 @@ impl Context<'_> {
     }
 
     /// Sends a message of `replica` to another replica of its partition. Returns `false` if it was dropped.
+    #[inline]
     pub(super) fn send(&mut self, replica: &Replica, to: Member, message: PeerBody, records: Pieces) -> bool {
         // A partition's initial replicas are on the original directories of the initial members.
         let joined_node = || replica.configuration().joined_node(to.node);
@@ -90,6 +97,7 @@ impl Context<'_> {
     }
 
     /// Sends a message whose ticket is durable.
+    #[inline]
     pub(super) fn send_asserting(&mut self, replica: &Replica, out: Outgoing<AssertingMessage>) {
         self.send(replica, out.to, PeerBody::Raft(Message::Asserting(out.message)), Pieces::new());
     }

@@ -20,6 +20,17 @@ impl HeartbeatState {
     pub(super) fn of<'a>(&'a mut self, id: PartitionId, replica: &'a mut Replica) -> Heartbeats<'a> {
         Heartbeats { id, replica, state: self }
     }
+
+    #[cold]
+    fn end_role(&self, id: PartitionId, replica: &Replica, liveness: &mut Liveness) {
+        match self.leadership {
+            (Some(leader), generation) if leader == replica.member().node => {
+                liveness.end_leadership(id, generation)
+            }
+            (Some(leader), generation) => liveness.end(leader, id, generation),
+            (None, _) => {}
+        }
+    }
 }
 
 /// Passes facts between a replica and the shard heartbeats. None of them has effects to carry out.
@@ -33,15 +44,19 @@ impl Heartbeats<'_> {
     /// On a leader, records which peers are connected and when they last answered a shard heartbeat. On a follower,
     /// records the lease promise. Call this before anything that depends on the peers' state. It costs one comparison
     /// if nothing has changed.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn handle_incoming(&mut self, liveness: &Liveness, clock: Clock) {
         if !self.replica.is_leader() {
             self.state.heard = 0;
             return self.note_lease_promise(liveness, clock);
         }
-        if self.state.heard == liveness.version() {
-            return;
+        if self.state.heard != liveness.version() {
+            self.note_answers(liveness, clock);
         }
+    }
+
+    #[inline(never)]
+    fn note_answers(&mut self, liveness: &Liveness, clock: Clock) {
         self.state.heard = liveness.version();
         for at in 0..self.replica.peers().len() {
             let Some(&node) = self.replica.peers().get(at) else { break };
@@ -70,8 +85,9 @@ impl Heartbeats<'_> {
     /// leader. Called at the end of a turn that involved this replica.
     #[inline]
     pub(crate) fn quiesce_if_led(&mut self, liveness: &Liveness, now: Monotonic) {
-        if let Some(leader) = self.replica.leader()
-            && !self.replica.is_leader()
+        if !self.replica.is_leader()
+            && !self.replica.status().quiesced
+            && let Some(leader) = self.replica.leader()
             && liveness.quiesces(leader, self.id)
         {
             self.replica.observe(now, Observation::LeaderAlive);
@@ -101,19 +117,13 @@ impl Heartbeats<'_> {
         if leadership == self.state.leadership {
             return;
         }
-        self.end_role(liveness);
+        self.state.end_role(self.id, self.replica, liveness);
         self.state.leadership = leadership;
     }
 
     /// Tells the leader, or the followers, that the role which this replica had after its last step has ended.
     pub(crate) fn end_role(&self, liveness: &mut Liveness) {
-        match self.state.leadership {
-            (Some(leader), generation) if leader == self.replica.member().node => {
-                liveness.end_leadership(self.id, generation)
-            }
-            (Some(leader), generation) => liveness.end(leader, self.id, generation),
-            (None, _) => {}
-        }
+        self.state.end_role(self.id, self.replica, liveness);
     }
 }
 

@@ -6,6 +6,7 @@
 
 use super::Context;
 use bytes::Bytes;
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use tidelog_consensus::{AssertingMessage, LogOpKind, Outgoing};
 use tidelog_types::limits::RECORD_ALIGN;
@@ -73,7 +74,7 @@ impl LogWriter {
 
     /// Whether steps wait for room in the WAL.
     pub(super) fn is_blocked(&self) -> bool {
-        !self.unwritten.is_empty()
+        self.unwritten.allocated().is_some_and(|steps| !steps.is_empty())
     }
 
     /// How many of the entries, and how many record bytes, may be written now. See [`fitting`].
@@ -121,7 +122,7 @@ impl LogWriter {
             }
             (LogOpKind::Repair { first, last }, AppendSource::Message { records, metas }) => {
                 let (records, metas) = part_of(records, metas, *first, *last);
-                DurableStep::Moved { records, metas: metas.to_vec() }
+                DurableStep::Moved { records: records.into_owned(), metas: metas.to_vec() }
             }
             (LogOpKind::Append { .. } | LogOpKind::Repair { .. }, _) => panic!("entries without their bytes"),
         };
@@ -182,17 +183,23 @@ impl LogWriter {
         metas: &[EntryMeta],
     ) {
         let (records, metas) = part_of(records, metas, first, last);
-        let written = self.unwritten.is_empty()
+        let written = !self.is_blocked()
             && match cx.wal.is_full() {
                 false => cx.wal.append_records(ticket, id, &records, metas),
                 true => cx.wal.append_records_to_log_start(ticket, id, &records, metas),
             }
             .is_ok();
         if !written {
-            self.wait_for_room(cx, id, ticket, DurableStep::Records { records, metas: metas.to_vec() });
+            self.wait_for_room(
+                cx,
+                id,
+                ticket,
+                DurableStep::Records { records: records.into_owned(), metas: metas.to_vec() },
+            );
         }
     }
 
+    #[cold]
     fn wait_for_room(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: DurableStep) {
         if self.unwritten.is_empty() {
             cx.outbox.blocked(id);
@@ -200,6 +207,7 @@ impl LogWriter {
         self.unwritten.push_back((ticket, write));
     }
 
+    #[inline(never)]
     fn write_or_wait(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: DurableStep) {
         if !self.unwritten.is_empty() || !write.try_into_log(cx.wal, ticket, id) {
             self.wait_for_room(cx, id, ticket, write);
@@ -241,8 +249,7 @@ impl LogWriter {
 
     /// Removes the oldest held message, if its ticket is durable.
     pub(super) fn release(&mut self) -> Option<Outgoing<AssertingMessage>> {
-        self.held.front().filter(|(ticket, _)| *ticket <= self.durable)?;
-        self.held.pop_front().map(|(_, out)| out)
+        self.held.pop_front_if(|(ticket, _)| *ticket <= self.durable).map(|(_, out)| out)
     }
 
     /// The number of held messages.
@@ -285,12 +292,13 @@ impl DurableStep {
 }
 
 /// The bytes and headers of the entries `first ..= last` among those that a message carried.
+#[inline(always)]
 fn part_of<'m>(
-    records: &Bytes,
+    records: &'m Bytes,
     metas: &'m [EntryMeta],
     first: Index,
     last: Index,
-) -> (Bytes, &'m [EntryMeta]) {
+) -> (Cow<'m, Bytes>, &'m [EntryMeta]) {
     let from = metas.iter().position(|m| m.position.index == first);
     let to = metas.iter().rposition(|m| m.position.index == last);
     let (Some(from), Some(to)) = (from, to) else {
@@ -298,7 +306,12 @@ fn part_of<'m>(
     };
     let start: usize = metas[..from].iter().map(|m| m.record_bytes as usize).sum();
     let bytes: usize = metas[from..=to].iter().map(|m| m.record_bytes as usize).sum();
-    (records.slice(start..start + bytes), &metas[from..=to])
+    let part = if bytes == records.len() {
+        Cow::Borrowed(records)
+    } else {
+        Cow::Owned(records.slice(start..start + bytes))
+    };
+    (part, &metas[from..=to])
 }
 
 /// How many of the entries, and how many record bytes, surely fit a batch with room for

@@ -98,6 +98,7 @@ use reads::ReadHandler;
 use repairer::{RepairContext, Repairer};
 use replicator::Replicator;
 use retainer::{Retainer, RetentionView};
+use schedule::Schedule;
 use snapshots::{Installation, Snapshotter};
 use stall::CoreStall;
 use std::any::Any;
@@ -160,9 +161,10 @@ pub(crate) struct PartitionReplica {
     /// The leadership that was last published to the handles.
     shown: Option<Leadership>,
     transfers: Transfers,
-    /// The entry of the newest configuration at the last check.
-    configured: Option<Position>,
+    /// The entry of the newest configuration at the last check. Before the first one, it is an entry that no log has.
+    configured: Position,
     heartbeats: HeartbeatState,
+    schedule: Schedule,
 }
 
 impl PartitionReplica {
@@ -190,8 +192,9 @@ impl PartitionReplica {
             marks,
             shown: None,
             transfers: Transfers::default(),
-            configured: None,
+            configured: Position { index: Index(u64::MAX), ..Position::ZERO },
             heartbeats: HeartbeatState::default(),
+            schedule: Schedule::NEW,
         };
         new.applier.start(&new.replica, clock.now);
         new.note_machine();
@@ -253,6 +256,7 @@ impl PartitionReplica {
         self.applier.applied_end()
     }
 
+    #[inline(always)]
     pub(crate) fn marks(&self) -> Marks {
         self.applier.marks(&self.replica)
     }
@@ -269,17 +273,14 @@ impl PartitionReplica {
 
     /// Publishes the marks to the handles, and checks their relation (invariants 5, 10). Returns whether the leadership
     /// has changed since the last call.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn publish(&mut self) -> bool {
         let m = self.marks();
         assert!(
             m.low_water.prev() <= m.applied && m.applied <= m.high_water.min(m.durable),
-            "partition {}: low-water {}, applied {}, high-water {}, durable {} do not fit each other",
+            "partition {}: the marks do not fit each other: {:?}",
             self.id,
-            m.low_water,
-            m.applied,
-            m.high_water,
-            m.durable
+            self.marks()
         );
         self.marks.publish(m);
         let leadership = Some(self.leadership());
@@ -298,8 +299,12 @@ impl PartitionReplica {
 
     /// Whether the partition's configuration has changed since the last call.
     pub(crate) fn take_members_changed(&mut self) -> bool {
-        let now = Some(self.replica.log().configured_at());
-        std::mem::replace(&mut self.configured, now) != now
+        let now = self.replica.log().configured_at();
+        let changed = self.configured != now;
+        if changed {
+            self.configured = now;
+        }
+        changed
     }
 
     // --- time and effects -----------------------------------------------------------------------------------
@@ -339,18 +344,26 @@ impl PartitionReplica {
         self.shorten(cx);
     }
 
-    /// The time of the partition's next tick: for the protocol, for repair, or for retention.
-    #[inline]
-    pub(crate) fn deadline(&self) -> Monotonic {
-        Monotonic::earliest([
-            Some(self.replica.deadline()),
-            self.repairer.deadline(&self.replica),
-            self.retainer.deadline(self.view()),
-            self.transfers.deadline(),
-            self.reads.deadline(),
-            self.read_again_at,
-        ])
-        .unwrap_or(Monotonic(u64::MAX))
+    /// The time of the partition's next tick, or `bound` if that is earlier. The tick is for the protocol, for repair,
+    /// for retention, or for a request that waits.
+    #[inline(always)]
+    fn deadline_before(&self, bound: Monotonic) -> Monotonic {
+        let mut first = self.replica.deadline_before(bound);
+        let mut note = |deadline: Option<Monotonic>| {
+            if let Some(at) = deadline {
+                first = first.min(at)
+            }
+        };
+        if self.replica.base_wanted().is_some() || self.is_damaged() {
+            note(self.repairer.deadline(&self.replica));
+        }
+        if self.retainer.may_be_due_before(self.view(), bound) {
+            note(self.retainer.deadline(self.view()));
+        }
+        note(self.transfers.deadline());
+        note(self.reads.deadline());
+        note(self.read_again_at);
+        first
     }
 
     /// See [`Replica::observe`].
@@ -370,54 +383,70 @@ impl PartitionReplica {
     }
 
     /// Carries out the effects of a step of the protocol. `source` has the bytes of the entries that it writes.
+    #[inline]
     fn settle(&mut self, cx: &mut Context<'_>, source: AppendSource<'_>) {
         self.heartbeats().follow_role(cx.liveness);
-        // Most steps have one or two kinds of effects, so a list leaves the context only if it has any.
         if !cx.scratch.effects.append.is_empty() {
-            let mut steps = take(&mut cx.scratch.effects.append);
-            for op in &steps {
-                match op.kind {
-                    LogOpKind::Truncate { .. } => self.replicator.forget_all(),
-                    LogOpKind::Base { start, keeps, snapshot, .. } => {
-                        self.begin_log_at(start.index.next(), keeps, snapshot)
-                    }
-                    _ => {}
-                }
-                self.writer.write(cx, self.id, op.ticket, &op.kind, &source);
-            }
-            steps.clear();
-            cx.scratch.effects.append = steps;
+            self.write_steps(cx, &source);
         }
-        if !cx.scratch.effects.is_empty() {
-            self.settle_rest(cx);
+        if cx.scratch.effects.has_occasional() {
+            return self.settle_rest(cx);
+        }
+        if !cx.scratch.effects.send_when_durable.is_empty() {
+            self.send_when_durable(cx);
+        }
+        if let Some(high_water) = cx.scratch.effects.committed {
+            cx.scratch.effects.committed = None;
+            self.committed(cx, high_water);
         }
     }
 
-    /// Carries out the effects other than writes.
-    fn settle_rest(&mut self, cx: &mut Context<'_>) {
-        if !cx.scratch.effects.send_now.is_empty() {
-            let mut send_now = take(&mut cx.scratch.effects.send_now);
-            for out in send_now.drain(..) {
-                cx.send(
-                    &self.replica,
-                    out.to,
-                    PeerBody::Raft(Message::Free(out.message)),
-                    Default::default(),
-                );
-            }
-            cx.scratch.effects.send_now = send_now;
-        }
-        if !cx.scratch.effects.send_when_durable.is_empty() {
-            let mut held = take(&mut cx.scratch.effects.send_when_durable);
-            for (ticket, out) in held.drain(..) {
-                if self.writer.is_durable(ticket) {
-                    cx.send_asserting(&self.replica, out);
-                } else {
-                    self.writer.hold(ticket, out);
+    #[inline(never)]
+    fn write_steps(&mut self, cx: &mut Context<'_>, source: &AppendSource<'_>) {
+        cx.scratch.effects.append.reverse();
+        while let Some(op) = cx.scratch.effects.append.pop() {
+            match op.kind {
+                LogOpKind::Truncate { .. } => self.replicator.forget_all(),
+                LogOpKind::Base { start, keeps, snapshot, .. } => {
+                    self.begin_log_at(start.index.next(), keeps, snapshot)
                 }
+                _ => {}
             }
-            cx.scratch.effects.send_when_durable = held;
+            self.writer.write(cx, self.id, op.ticket, &op.kind, source);
         }
+    }
+
+    #[inline(never)]
+    fn send_when_durable(&mut self, cx: &mut Context<'_>) {
+        cx.scratch.effects.send_when_durable.reverse();
+        while let Some((ticket, out)) = cx.scratch.effects.send_when_durable.pop() {
+            if self.writer.is_durable(ticket) {
+                cx.send_asserting(&self.replica, out);
+            } else {
+                self.writer.hold(ticket, out);
+            }
+        }
+    }
+
+    #[inline(never)]
+    fn committed(&mut self, cx: &mut Context<'_>, high_water: Index) {
+        cx.wal.note_high_water(self.id, high_water);
+        self.marks.raise_high_water(high_water);
+        if let Some(since) = self.applier.proposed_at(high_water) {
+            cx.outbox.measures.commit_us.add_time(cx.clock.now.since(since));
+        }
+        self.applier.committed(high_water);
+        self.apply(cx);
+    }
+
+    /// Carries out the effects other than writes, if there are occasional ones among them.
+    #[inline(never)]
+    fn settle_rest(&mut self, cx: &mut Context<'_>) {
+        cx.scratch.effects.send_now.reverse();
+        while let Some(out) = cx.scratch.effects.send_now.pop() {
+            cx.send(&self.replica, out.to, PeerBody::Raft(Message::Free(out.message)), Default::default());
+        }
+        self.send_when_durable(cx);
         let effects = &mut cx.scratch.effects;
         if take(&mut effects.shard_heartbeat_wanted) {
             cx.liveness.want(self.id);
@@ -429,13 +458,7 @@ impl PartitionReplica {
             self.settle_incidents(cx);
         }
         if let Some(high_water) = committed {
-            cx.wal.note_high_water(self.id, high_water);
-            self.marks.raise_high_water(high_water);
-            if let Some(since) = self.applier.proposed_at(high_water) {
-                cx.outbox.measures.commit_us.add_time(cx.clock.now.since(since));
-            }
-            self.applier.committed(high_water);
-            self.apply(cx);
+            self.committed(cx, high_water);
         }
         if let Some(mut reads) = reads {
             let mut again = Vec::new();
@@ -610,10 +633,26 @@ impl PartitionReplica {
     // --- the state machine ----------------------------------------------------------------------------------
 
     /// Applies committed entries, as far as this turn's share allows, and resumes the appends and reads that waited.
+    #[inline]
     pub(crate) fn apply(&mut self, cx: &mut Context<'_>) {
         self.advance_machine(cx);
         let applied = self.applier.processed_to();
         let limit = self.replica.applicable_after(applied);
+        match self.applier.machine() {
+            Some(_) => self.feed_machine(cx, limit),
+            None => self.applier.note_applicable(limit),
+        }
+        if self.applier.has_committed_waiters() {
+            self.applier.answer_unapplied(&self.replica, cx);
+        }
+        if self.reads.parked() > 0 {
+            self.wake_readers(cx);
+        }
+    }
+
+    /// Gives the state machine the entries up to `limit`.
+    #[inline(never)]
+    fn feed_machine(&mut self, cx: &mut Context<'_>, limit: Index) {
         while let Some((first, last, bytes_max)) = self.applier.next_run(limit)
             && cx.applying.may_apply(self.id, cx.io.moment())
         {
@@ -627,11 +666,11 @@ impl PartitionReplica {
                 }
             }
         }
-        self.applier.note_applicable(limit);
-        self.applier.answer_unapplied(&self.replica, cx);
-        if self.reads.parked() > 0 {
-            while self.with_reader(cx, |reader, cx| reader.wake(cx)) {}
-        }
+    }
+
+    #[inline(never)]
+    fn wake_readers(&mut self, cx: &mut Context<'_>) {
+        while self.with_reader(cx, |reader, cx| reader.wake(cx)) {}
     }
 
     /// Handles a completed read of records for the state machine. After a failed read, a later turn tries again.
@@ -658,11 +697,16 @@ impl PartitionReplica {
     #[inline]
     fn advance_machine(&mut self, cx: &mut Context<'_>) {
         if self.applier.machine().is_some() {
-            self.applier.advance(&self.replica, cx.clock.now, cx);
-            let failure = self.applier.machine_mut().and_then(Machine::take_failure);
-            failure.into_iter().for_each(|error| cx.outbox.fail(error));
-            self.note_machine();
+            self.poll_machine(cx);
         }
+    }
+
+    #[inline(never)]
+    fn poll_machine(&mut self, cx: &mut Context<'_>) {
+        self.applier.advance(&self.replica, cx.clock.now, cx);
+        let failure = self.applier.machine_mut().and_then(Machine::take_failure);
+        failure.into_iter().for_each(|error| cx.outbox.fail(error));
+        self.note_machine();
     }
 
     /// The state of the core. `None` if this is a replica of another partition, or the state is being restored.
@@ -722,7 +766,7 @@ impl PartitionReplica {
     /// Whether a snapshot is due, by bytes or by time.
     #[inline]
     pub(crate) fn wants_snapshot(&self, now: Monotonic) -> bool {
-        self.retainer.wants_snapshot(self.view(), now)
+        self.applier.machine().is_some() && self.retainer.wants_snapshot(self.view(), now)
     }
 
     /// See [`Snapshotter::install`]. Returns `false` if the snapshot is obsolete.

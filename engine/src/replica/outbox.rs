@@ -74,9 +74,7 @@ impl Outbox {
     }
 
     pub(crate) fn repaired(&mut self, id: PartitionId) {
-        if self.has_damage() {
-            self.damaged.remove(&id);
-        }
+        self.damaged.remove(&id);
     }
 
     /// Discards the lasting notices of a replica that has ended.

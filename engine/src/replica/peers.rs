@@ -1,16 +1,17 @@
 //! A replica's exchange with the other replicas of its partition.
 //!
-//! - **Messages.** A message is checked for its addressee, its records are verified, and it is split to fit the growing
+//! - **Messages.** The records of a message are verified, and it is split to fit the growing
 //!   batch. On a full disk only two kinds of entries are taken: those with reserved space, and those that lead to a log
 //!   start that makes room.
 //! - **Entries** go to the peers from the tail cache, or from the disk for peers that are behind.
 //! - **Bases** go to a follower whose next entries this log has removed, or to a replica that lost entries which no
 //!   replica keeps. A base is one record, so it is verified like an entry, and it counts as bulk data in flight.
 
+use super::context::Headers;
 use super::heartbeats::Heartbeats;
 use super::log_writer::AppendSource;
 use super::repairer::{self, RepairContext};
-use super::replicator::send_base;
+use super::replicator::{SharedRun, send_base};
 use super::{Context, PartitionReplica, ReceivedSnapshotMessage, copies};
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{PeerBody, PeerMessage, SnapshotMessage};
@@ -35,101 +36,118 @@ const RESERVED_ENTRIES_MAX: usize = 64;
 impl PartitionReplica {
     // --- receiving ------------------------------------------------------------------------------------------
 
-    /// Handles a peer's message. Returns `false` if it did not fit into the growing batch. `message` is then the part
-    /// that is to be passed in again later.
+    /// Handles a peer's message that is addressed to this replica. Returns `false` if it did not fit into the growing
+    /// batch. `message` is then the part that is to be passed in again later.
     pub(crate) fn message(&mut self, cx: &mut Context<'_>, from: NodeId, message: &mut PeerMessage) -> bool {
-        if message.ends.to != self.replica.member().added {
-            // The message is for another replica on this node. A sender that addresses an earlier one may be out of
-            // date.
-            if message.ends.to < self.replica.member().added {
-                let sender = Member { node: from, added: message.ends.from };
-                self.handle(cx, Input::Misaddressed(sender));
-            }
-            return true;
-        }
-        if let PeerBody::Snapshot(said) = message.message {
-            let from = Member { node: from, added: message.ends.from };
-            if let SnapshotMessage::Fetch { committed, .. } = said {
-                self.handle(cx, Input::Committed(from, committed));
-            }
-            let bytes = message.records.pop().unwrap_or_default();
-            cx.outbox.snapshot_message(ReceivedSnapshotMessage {
-                partition: self.id,
-                from,
-                message: said,
-                bytes,
-            });
-            return true;
-        }
-        if let PeerBody::Copy { asked, copy } = message.message {
-            copies::handle_incoming(self, cx, (Member { node: from, added: message.ends.from }, asked, copy));
-            return true;
-        }
-        if message.message == PeerBody::Command {
-            self.on_forwarded_command(cx, from, &message.records.pop().unwrap_or_default());
+        let (from, body) = (Member { node: from, added: message.ends.from }, &mut message.message);
+        if !matches!(body, PeerBody::Raft(_) | PeerBody::Repair(_)) {
+            self.on_side_message(cx, from, body, message.records.pop().unwrap_or_default());
             return true;
         }
         self.replica.environment_mut().disk = cx.disk;
         self.heartbeats().handle_incoming(cx.liveness, cx.clock);
-        let mut metas = std::mem::take(&mut cx.scratch.metas);
-        let mut changes = std::mem::take(&mut cx.scratch.changes);
+        if self.replica.is_leader() {
+            self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
+        }
+        let malformed = self.replica.status().malformed_messages;
+        let is_done = match (message.records.last_mut().filter(|records| !records.is_empty()), &*body) {
+            (Some(records), _) => self.on_records(cx, from, body, records),
+            (None, PeerBody::Raft(said)) => {
+                self.replica.step(cx.clock, from, said.clone(), Entries::default(), &mut cx.scratch.effects);
+                self.settle(cx, AppendSource::None);
+                true
+            }
+            (None, _) => self.on_records(cx, from, body, &mut Bytes::new()),
+        };
+        if self.replica.status().malformed_messages > malformed {
+            self.report_malformed(cx, from.node);
+        }
+        is_done
+    }
+
+    #[cold]
+    fn report_malformed(&self, cx: &mut Context<'_>, from: NodeId) {
+        let why = self.replica.status().malformed_reason;
+        tracing::warn!(partition = %self.id, %from, why, "a message that no correct peer sends; dropped");
+        cx.outbox.report_violation(from, self.id, why);
+    }
+
+    /// Handles a message that is not about the log.
+    #[cold]
+    fn on_side_message(&mut self, cx: &mut Context<'_>, from: Member, body: &PeerBody, bytes: Bytes) {
+        match *body {
+            PeerBody::Snapshot(message) => {
+                if let SnapshotMessage::Fetch { committed, .. } = message {
+                    self.handle(cx, Input::Committed(from, committed));
+                }
+                cx.outbox.snapshot_message(ReceivedSnapshotMessage {
+                    partition: self.id,
+                    from,
+                    message,
+                    bytes,
+                });
+            }
+            PeerBody::Copy { asked, copy } => copies::handle_incoming(self, cx, (from, asked, copy)),
+            PeerBody::Command => self.on_forwarded_command(cx, from.node, &bytes),
+            PeerBody::Raft(_) | PeerBody::Repair(_) => {}
+        }
+    }
+
+    /// Verifies the records of a message, and handles it. Returns `false` if `body` and `records` are left as the part
+    /// that did not fit.
+    #[inline(never)]
+    fn on_records(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: Member,
+        body: &mut PeerBody,
+        records: &mut Bytes,
+    ) -> bool {
+        let mut headers = cx.scratch.headers.take().unwrap_or_default();
+        let Headers { metas, changes } = &mut *headers;
         metas.clear();
         changes.clear();
-        let mut records = message.records.pop().unwrap_or_default();
-        let (mut sound, base) = metas_of((cx.cluster, self.id), from, &records, &mut metas, &mut changes);
+        let (mut sound, base) = metas_of((cx.cluster, self.id), from.node, records, metas, changes);
         if self.lacks_state() {
             let was_lost = self.replica.log().snapshot().index >= self.replica.log().base().index;
-            keep_committed(&mut message.message, &mut records, &mut metas, was_lost);
+            keep_committed(body, records, metas, was_lost);
         } else if base.is_some() && self.applier.machine().is_some() {
             // A base must not overtake a restore or a snapshot mark. The leader repeats it.
             sound &= !self.is_restoring() && !self.replica.status().marking;
         }
-        let came = Entries { metas: &metas, changes: &changes, base: base.as_deref() };
-        let sender = Member { node: from, added: message.ends.from };
-        if self.replica.is_leader() {
-            self.replica.environment_mut().next_shard_heartbeat = cx.liveness.next_number();
-        }
-        let (body, malformed) = (&mut message.message, self.replica.status().malformed_messages);
-        let left = match (sound, &*body) {
-            (true, _) if cx.wal.is_full() && !metas.is_empty() => {
-                self.step_on_a_full_disk(cx, sender, body, records, came);
-                None
+        let came = Entries { metas, changes, base: base.as_deref() };
+        let is_done = match &*body {
+            _ if !sound => true,
+            _ if cx.wal.is_full() && !metas.is_empty() => {
+                self.step_on_a_full_disk(cx, from, body, records.clone(), came);
+                true
             }
-            (true, PeerBody::Repair(repair)) => self.on_repair(cx, sender, repair, records, came),
-            (true, _) => self.step_within_batch(cx, sender, body, records, came),
-            (false, _) => None,
+            PeerBody::Repair(repair) => self.on_repair(cx, from, repair, records, came),
+            _ => self.step_within_batch(cx, from, body, records, came),
         };
-        cx.scratch.metas = metas;
-        cx.scratch.changes = changes;
-        if self.replica.status().malformed_messages > malformed {
-            let why = self.replica.status().malformed_reason;
-            tracing::warn!(partition = %self.id, %from, why, "a message that no correct peer sends; dropped");
-            cx.outbox.report_violation(from, self.id, why);
-        }
-        let Some(left) = left else { return true };
-        message.records = [left].into();
-        false
+        cx.scratch.headers = Some(headers);
+        is_done
     }
 
-    /// Steps the replica with as many entries as fit into the growing batch. Returns the records of the rest, and
-    /// turns `body` into their append.
+    /// Steps the replica with as many entries as fit into the growing batch. Returns `false` if there is a rest, and
+    /// turns `body` and `records` into its append.
     fn step_within_batch(
         &mut self,
         cx: &mut Context<'_>,
         from: Member,
         body: &mut PeerBody,
-        mut records: Bytes,
+        records: &mut Bytes,
         came: Entries<'_>,
-    ) -> Option<Bytes> {
+    ) -> bool {
         let metas = came.metas;
         let (fits, bytes) = self.writer.room_for(metas, cx.wal);
         if fits == metas.len() {
-            let PeerBody::Raft(message) = body else { return None };
+            let PeerBody::Raft(message) = body else { return true };
             self.replica.step(cx.clock, from, message.clone(), came, &mut cx.scratch.effects);
-            self.settle(cx, AppendSource::Message { records: &records, metas });
-            return None;
+            self.settle(cx, AppendSource::Message { records, metas });
+            return true;
         }
-        let PeerBody::Raft(Message::Free(FreeMessage::Append(append))) = body else { return None };
+        let PeerBody::Raft(Message::Free(FreeMessage::Append(append))) = body else { return true };
         if let Some((last, first_part)) = metas.get(..fits).and_then(|part| Some((part.last()?, part))) {
             let part = Append { count: fits as u64, ..append.clone() };
             append.prev = last.position;
@@ -144,11 +162,12 @@ impl PartitionReplica {
             );
             self.settle(cx, AppendSource::Message { records: &now, metas: first_part });
         }
-        Some(records)
+        false
     }
 
     /// Steps the replica with the leading entries for which a full disk still has space. The leader sends the others
     /// again when there is room.
+    #[cold]
     fn step_on_a_full_disk(
         &mut self,
         cx: &mut Context<'_>,
@@ -189,16 +208,17 @@ impl PartitionReplica {
 
     // --- sending --------------------------------------------------------------------------------------------
 
-    /// Sends each peer the entries that it lacks and that the WAL has sequenced. Returns whether further entries wait
-    /// only for the WAL's next batch.
-    pub(crate) fn pump(&mut self, cx: &mut Context<'_>) -> bool {
+    /// Sends each peer the entries that it lacks and that the WAL has sequenced. Returns the last such entry, if further
+    /// ones wait for the WAL's next batch.
+    #[inline]
+    pub(crate) fn pump(&mut self, cx: &mut Context<'_>) -> Option<Index> {
         // One read-index request serves all reads that came in this turn.
         if let Some(Outgoing { to, message }) = self.replica.take_read_index_request(cx.clock) {
             cx.send(&self.replica, to, PeerBody::Raft(Message::Free(message)), Pieces::new());
         }
         if !self.replica.is_leader() || self.replica.is_alone() {
             self.replicator.note_no_followers();
-            return false;
+            return None;
         }
         let id = self.id;
         if id == PartitionId::CORE {
@@ -211,67 +231,82 @@ impl PartitionReplica {
         let frozen = cx.wal.sequence(id);
         let marks = self.replica.marks();
         self.replicator.observe_commits(cx.clock.now, marks.high_water, marks.last);
-        let urgent = self.replicator.lacks_majority(cx.clock.now);
-        let waits = self.read_again_at.is_some();
-        for at in 0..self.replica.peers().len() {
-            let Some(&peer) = self.replica.peers().get(at) else { break };
+        if self.replica.next_recipient(0, frozen).is_some() {
+            self.feed_peers(cx, frozen);
+        }
+        self.replicator.drop_unsent();
+        (marks.last > frozen).then_some(frozen)
+    }
+
+    /// Sends the peers their bases, their probes and the entries up to `frozen`.
+    #[inline(never)]
+    fn feed_peers(&mut self, cx: &mut Context<'_>, frozen: Index) {
+        let (id, mut place) = (self.id, 0);
+        let mut shared = SharedRun::default();
+        while let Some((at, to, next)) = self.replica.next_recipient(place, frozen) {
+            let peer = to.node;
+            place = at + 1;
             if let Some(offer) = self.replica.take_base(cx.clock, peer, || cx.transport.room(peer, id) > 0) {
                 send_base(cx, &mut self.replica, peer, offer);
             }
-            while let Some(next) = self.replica.next_append(peer) {
-                let mut carried: Option<RecordRun> = None;
-                let replicator = &mut self.replicator;
-                let lost = self.replica.log().damaged_from(next);
-                let append = self.replica.take_append(cx.clock, peer, &mut |first, last, budget| {
-                    let last = last.min(frozen);
-                    // Damaged entries are sent only after their repair.
-                    let last = lost
-                        .map_or(last, |lost| if lost <= first { Index::ZERO } else { last.min(lost.prev()) });
-                    let bytes_max = APPEND_BYTES_MAX
-                        .min(cx.transport.room(peer, self.id))
-                        .min(usize::try_from(budget).unwrap_or(usize::MAX));
-                    if first > last || bytes_max == 0 {
-                        return None;
-                    }
-                    let run = cx.wal.cached(id, first, last, bytes_max).or_else(|| {
-                        let begin = || !waits && begin_read(cx, (id, peer), (first, last), bytes_max, urgent);
-                        replicator.take_run(peer, (first, last), begin)
-                    })?;
-                    let fits = (run.last, run.bytes as u64);
-                    carried = Some(run);
-                    Some(fits)
-                });
-                let Some(append) = append else { break };
-                let records = match carried {
-                    Some(run) if append.count > 0 => {
-                        assert!(
-                            run.first == append.prev.index.next()
-                                && run.last == append.prev.index.plus(append.count),
-                            "an append names the entries that it carries"
-                        );
-                        run.pieces
-                    }
-                    _ => {
-                        assert!(append.count == 0, "entries without bytes");
-                        Pieces::new()
-                    }
-                };
-                let Some(to) = self.replica.configuration().member(peer) else { break };
-                if !cx.send(
-                    &self.replica,
-                    to,
-                    PeerBody::Raft(Message::Free(FreeMessage::Append(append))),
-                    records,
-                ) {
-                    // The message was dropped. The replica must not wait for the answer, and restarts with a probe.
-                    self.replica.observe(cx.clock.now, Observation::ChannelDown(peer));
-                    self.replica.observe(cx.clock.now, Observation::ChannelUp(peer));
-                    break;
+            // Damaged entries are sent only after their repair.
+            let sendable =
+                self.replica.log().damaged_from(next).map_or(frozen, |lost| frozen.min(lost.prev()));
+            let others_follow = place < self.replica.peers().len();
+            let mut carried = None;
+            let append = self.replica.take_append(cx.clock, peer, &mut |first, last, budget| {
+                let last = last.min(sendable);
+                let bytes_max = APPEND_BYTES_MAX
+                    .min(cx.transport.room(peer, id))
+                    .min(usize::try_from(budget).unwrap_or(usize::MAX));
+                if first > last || bytes_max == 0 {
+                    return None;
                 }
+                carried = shared
+                    .take((first, last), bytes_max)
+                    .or_else(|| cx.wal.cached(id, first, last, bytes_max));
+                match &carried {
+                    Some(run) if others_follow => shared.offer(run),
+                    Some(_) => {}
+                    None => {
+                        let urgent = self.replicator.lacks_majority(cx.clock.now);
+                        let begin = || {
+                            self.read_again_at.is_none()
+                                && begin_read(cx, (id, peer), (first, last), bytes_max, urgent)
+                        };
+                        carried = self.replicator.take_run(peer, (first, last), begin);
+                    }
+                }
+                carried.as_ref().map(|run| (run.last, run.bytes as u64))
+            });
+            let Some(append) = append else { continue };
+            let last = append.prev.index.plus(append.count);
+            let records = match carried {
+                Some(run) => {
+                    assert!(
+                        run.first == append.prev.index.next() && run.last == last,
+                        "an append names the entries that it carries"
+                    );
+                    run.pieces
+                }
+                None => {
+                    assert!(append.count == 0, "entries without bytes");
+                    Pieces::new()
+                }
+            };
+            if !cx.send(
+                &self.replica,
+                to,
+                PeerBody::Raft(Message::Free(FreeMessage::Append(append))),
+                records,
+            ) {
+                // The message was dropped. The replica must not wait for the answer, and restarts with a probe.
+                self.replica.observe(cx.clock.now, Observation::ChannelDown(peer));
+                self.replica.observe(cx.clock.now, Observation::ChannelUp(peer));
+            } else if last < frozen {
+                place = at; // this peer may take more
             }
-            self.replicator.drop_unsent(peer);
         }
-        marks.last > frozen
     }
 
     /// Handles a completed disk read for a peer.
@@ -306,7 +341,7 @@ impl PartitionReplica {
     /// Asks a peer for the current damaged range, unless a request is outstanding.
     #[inline]
     pub(crate) fn seek_repair(&mut self, cx: &mut Context<'_>) {
-        if !self.repairer.is_idle(&self.replica) {
+        if self.repairer.allocated().map_or(self.is_damaged(), |it| !it.is_idle(&self.replica)) {
             if self.repairer.truncate_torn_write(RepairContext::of(&mut self.replica, cx)) {
                 self.settle(cx, AppendSource::None);
             }
@@ -314,17 +349,17 @@ impl PartitionReplica {
         }
     }
 
-    /// Handles a peer's repair request or answer. `came` describes the verified records of the message. Returns the
-    /// records if the growing batch has no room for them, to be passed in again later.
+    /// Handles a peer's repair request or answer. `came` describes the verified records of the message. Returns
+    /// `false` if the growing batch has no room for them.
     #[cold]
     fn on_repair(
         &mut self,
         cx: &mut Context<'_>,
         from: Member,
         repair: &RepairMessage,
-        records: Bytes,
+        records: &Bytes,
         came: Entries<'_>,
-    ) -> Option<Bytes> {
+    ) -> bool {
         let (repairer, replica) = (&mut self.repairer, &mut self.replica);
         match *repair {
             RepairMessage::Fetch { generation, first, last } => {
@@ -332,7 +367,8 @@ impl PartitionReplica {
             }
             RepairMessage::FetchBase { removed } => repairer.serve_base(cx, replica, from, removed),
             RepairMessage::Base => {
-                repairer::take_base(RepairContext::of(replica, cx), from, came.base?);
+                let Some(base) = came.base else { return true };
+                repairer::take_base(RepairContext::of(replica, cx), from, base);
                 self.settle(cx, AppendSource::None);
             }
             RepairMessage::Missing { generation, first, damaged, promised } => {
@@ -350,18 +386,18 @@ impl PartitionReplica {
             RepairMessage::Fetched { generation, first, count } => {
                 let first = Position::new(first, generation);
                 if !repairer.accepts(replica, first, count, came.metas) {
-                    return None;
+                    return true;
                 }
                 // Entries that do not fit are requested again.
                 let (fits, bytes) = self.writer.room_for(came.metas, cx.wal);
                 let Some(metas) = came.metas.get(..fits).filter(|part| !part.is_empty()) else {
-                    return Some(records);
+                    return false;
                 };
                 repairer.take_entries(RepairContext::of(replica, cx), from, first, Entries { metas, ..came });
                 self.settle(cx, AppendSource::Message { records: &records.slice(..bytes), metas });
             }
         }
-        None
+        true
     }
 
     // --- shard heartbeats -----------------------------------------------------------------------------------

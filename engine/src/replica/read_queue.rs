@@ -134,12 +134,13 @@ impl ReadQueue {
 
     /// The number of reads that wait for an entry or for the state machine.
     pub(super) fn parked(&self) -> usize {
-        self.parked.reads.len()
+        self.parked.allocated().map_or(0, |parked| parked.reads.len())
     }
 
     /// The time at which a read expires, or at which delayed queries are evaluated again.
+    #[inline]
     pub(super) fn deadline(&self) -> Option<Monotonic> {
-        let parked = &*self.parked;
+        let parked = self.parked.allocated()?;
         let asks_again = (parked.rests && !parked.reads.is_empty()).then_some(parked.rests_until);
         Monotonic::earliest([parked.deadlines.first().map(|(at, _)| *at), asks_again])
     }

@@ -180,7 +180,7 @@ impl Repairer {
     }
 
     /// The time of the next request for entries or for a base, if one is needed.
-    #[inline]
+    #[cold]
     pub(super) fn deadline(&self, replica: &Replica) -> Option<Monotonic> {
         let base = self.wants_base(replica).then_some(self.base_at);
         if !replica.log().is_damaged() || replica.is_alone() {

@@ -34,6 +34,7 @@ pub(super) struct Replicator {
 impl Replicator {
     /// Returns the records that were read for a peer, if they begin at `first` and end by `last`. Otherwise, unless a
     /// read is in flight, calls `begin_read`, which says whether it has started one.
+    #[inline(never)]
     pub(super) fn take_run(
         &mut self,
         peer: NodeId,
@@ -65,11 +66,12 @@ impl Replicator {
         }
     }
 
-    /// Drops records that were read for a peer but could not be sent; they are read again later. Keeping them would
+    /// Drops records that were read for peers but could not be sent; they are read again later. Keeping them would
     /// cost memory for each partition and peer.
-    pub(super) fn drop_unsent(&mut self, peer: NodeId) {
-        if matches!(self.fetches.get(&peer), Some(Fetch::Ready(_))) {
-            self.fetches.remove(&peer);
+    #[inline]
+    pub(super) fn drop_unsent(&mut self) {
+        if let Some(fetches) = self.fetches.used().filter(|fetches| !fetches.is_empty()) {
+            fetches.retain(|_, fetch| matches!(fetch, Fetch::Reading));
         }
     }
 
@@ -110,6 +112,27 @@ impl Replicator {
     /// Frees unused memory.
     pub(super) fn shrink(&mut self) {
         self.fetches.shrink_if(BTreeMap::is_empty);
+    }
+}
+
+/// The records that one peer has just got from the tail cache. The next peer usually needs the same ones.
+#[derive(Default)]
+pub(super) struct SharedRun(Option<RecordRun>);
+
+impl SharedRun {
+    #[inline]
+    pub(super) fn offer(&mut self, run: &RecordRun) {
+        let pieces = match &run.pieces[..] {
+            [piece] => [piece.clone()].into(),
+            _ => run.pieces.clone(),
+        };
+        self.0 = Some(RecordRun { pieces, ..*run });
+    }
+
+    /// Takes the records, if they are exactly `first ..= last` and have at most `bytes_max`.
+    #[inline]
+    pub(super) fn take(&mut self, (first, last): (Index, Index), bytes_max: usize) -> Option<RecordRun> {
+        self.0.take_if(|run| run.first == first && run.last == last && run.bytes <= bytes_max)
     }
 }
 
@@ -191,5 +214,19 @@ mod tests {
         assert!(replicator.lacks_majority(late));
         replicator.observe_commits(late, Index(4), Index(6));
         assert!(!replicator.lacks_majority(late));
+    }
+
+    #[test]
+    fn a_run_is_shared_only_with_a_peer_that_takes_exactly_its_entries() {
+        let (mut shared, offered) = (SharedRun::default(), crate::replica::testing::run(3, 5));
+        shared.offer(&offered);
+        let mut take = |first, last, bytes_max| {
+            shared.take((Index(first), Index(last)), bytes_max).map(|run| run.pieces)
+        };
+        for (first, last) in [(2, 5), (4, 5), (3, 4), (3, 6)] {
+            assert_eq!(take(first, last, usize::MAX), None);
+        }
+        assert_eq!(take(3, 5, offered.bytes - 1), None);
+        assert_eq!(take(3, 5, offered.bytes), Some(offered.pieces));
     }
 }

@@ -94,11 +94,18 @@ impl Retainer {
         self.upkeep_at = now;
     }
 
+    /// Whether [`Self::deadline`] can be before `bound`. Only a state machine's retry does not wait for the next upkeep.
+    #[inline]
+    pub(super) fn may_be_due_before(&self, view: RetentionView<'_>, bound: Monotonic) -> bool {
+        self.upkeep_at.after(UPKEEP_EVERY) < bound || view.machine().is_some_and(|it| it.retry_at().is_some())
+    }
+
     /// The time of the next check for retention or for the state machine, even if nothing else happens. Most replicas
     /// need none.
+    #[inline(always)]
     pub(super) fn deadline(&self, view: RetentionView<'_>) -> Option<Monotonic> {
         let soon = self.upkeep_at.after(UPKEEP_EVERY);
-        let low_water = view.replica.marks().low_water;
+        let low_water = view.replica.low_water();
         if view.removable_below() > low_water {
             return Some(soon);
         }
@@ -108,7 +115,18 @@ impl Retainer {
             }
             return view.may_expire().then(|| self.retain_at.after(self.retain_every(view)).max(soon));
         };
-        let reached = view.applier.reached();
+        self.machine_deadline(view, machine, soon)
+    }
+
+    /// The deadline of a replica that has a state machine and no removable entries. `soon` is the next upkeep.
+    #[inline(never)]
+    fn machine_deadline(
+        &self,
+        view: RetentionView<'_>,
+        machine: &Machine,
+        soon: Monotonic,
+    ) -> Option<Monotonic> {
+        let (reached, low_water) = (view.applier.reached(), view.replica.low_water());
         if reached < view.replica.applicable_after(reached) || view.applier.is_unavailable() {
             return Some(machine.retry_at().map_or(soon, |at| at.min(soon)));
         }
@@ -124,6 +142,7 @@ impl Retainer {
     }
 
     /// Whether a snapshot is due, by bytes or by time.
+    #[inline(never)]
     pub(super) fn wants_snapshot(&self, view: RetentionView<'_>, now: Monotonic) -> bool {
         let Some(machine) = view.machine() else { return false };
         let mark = view.replica.log().snapshot().index;
@@ -442,11 +461,13 @@ impl RetentionView<'_> {
     }
 
     /// Returns the index below which the durable snapshot or the committed log start allows entries to be removed.
+    #[inline(always)]
     fn removable_below(&self) -> Index {
         self.removable_below_with(self.replica.status().log_start)
     }
 
     /// Returns the index below which entries could be removed if the log start were `log_start`.
+    #[inline(always)]
     fn removable_below_with(&self, log_start: Index) -> Index {
         let snapshot = self.covered().next();
         // After a restart, the state machine needs the entries after the snapshot.
@@ -456,7 +477,8 @@ impl RetentionView<'_> {
 
     /// Returns the index below which a snapshot releases entries without a log start. `snapshot` is the first entry after
     /// it.
-    fn replaced_by(&self, snapshot: Index) -> Index {
+    #[inline(never)]
+    fn replaced_by(self, snapshot: Index) -> Index {
         // The replica could never lead again with damaged entries that no replica has.
         let lost = self.unrepairable().filter(|lost| lost.last < snapshot);
         let lost = lost.map_or(Index::ZERO, |lost| lost.last.next());

@@ -132,6 +132,13 @@ impl RetentionView<'_> {
     /// If this replica needs a peer's snapshot to catch up, returns the entry that the snapshot must at least cover.
     #[inline]
     pub(crate) fn lacks_snapshot(&self) -> Option<Index> {
+        let may_lack =
+            self.applier.machine().is_some() || self.lacks_state() || self.replica.status().needs_snapshot;
+        if may_lack { self.entry_to_cover() } else { None }
+    }
+
+    #[inline(never)]
+    fn entry_to_cover(self) -> Option<Index> {
         if self.replica.is_alone()
             || self.replica.is_leader()
             || self.applier.is_restoring() && !self.lacks_state()

@@ -94,8 +94,7 @@ impl ControlHost<'_> {
         let transfers = self.plane.balancer.check(clock, &view);
         let (replicas, _, mut cx) = open.split(io, self.network, clock);
         for (id, to) in transfers {
-            let Some(partition) = replicas.partitions.get_mut(id) else { continue };
-            replicas.touched.insert(id);
+            let Some(partition) = replicas.touch(id) else { continue };
             if partition.begin_transfer(&mut cx, Some(to)).is_ok() {
                 self.plane.balancer.note_begun((id, to));
             }
@@ -199,9 +198,8 @@ impl ControlHost<'_> {
         let due = self.plane.controller.check_goals(self.clock.now, map, partitions);
         for (id, goal) in due.to_pursue {
             self.with_replicas(io, |replicas, cx| {
-                let Some(leader) = replicas.partitions.get_mut(id) else { return };
+                let Some(leader) = replicas.touch(id) else { return };
                 leader.propose_goal(cx, &goal, map.first_cursors(id));
-                replicas.touched.insert(id);
             });
         }
         // The writes that have waited for the settings follow them in the same batch.
@@ -261,8 +259,7 @@ impl ControlHost<'_> {
             return;
         };
         let partition = change.partition();
-        let Some(replica) = replicas.partitions.get_mut(partition) else { return };
-        replicas.touched.insert(partition);
+        let Some(replica) = replicas.touch(partition) else { return };
         replica.heartbeats().handle_incoming(cx.liveness, cx.clock);
         if let Some(to) = self.plane.controller.transfer_before(cx.clock, &change, &*replica)
             && replica.begin_transfer(&mut cx, Some(to)).is_ok()

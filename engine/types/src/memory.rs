@@ -34,6 +34,11 @@ impl<T> LazyBox<T> {
     /// An unused part, for constants.
     pub const NONE: LazyBox<T> = LazyBox(None);
 
+    /// Returns the part if it is allocated. A question about an unused part then costs one comparison.
+    pub fn allocated(&self) -> Option<&T> {
+        self.0.as_deref()
+    }
+
     /// Returns the part if it is allocated. Meant for changes that would leave an unused part as it is.
     pub fn used(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()

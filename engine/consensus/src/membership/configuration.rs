@@ -238,7 +238,7 @@ impl Configuration {
     /// Returns the highest value that a majority has reached. `value` gives a voter's value, or the type's default if
     /// it is unknown.
     pub fn agreed<T: Ord + Copy + Default>(&self, value: impl Fn(NodeId) -> T) -> T {
-        let agreed = |half: &[NodeId]| quorum::agreed_of(half.iter().map(|node| value(*node)));
+        let agreed = |half: &[NodeId]| quorum::agreed_of(half, &value);
         if self.outgoing.is_empty() {
             agreed(&self.voters)
         } else {

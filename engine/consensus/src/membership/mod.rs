@@ -59,6 +59,7 @@ impl Membership {
         &self.initial
     }
 
+    #[inline]
     pub(crate) fn own(&self) -> Member {
         self.own
     }
@@ -68,11 +69,13 @@ impl Membership {
         Arc::ptr_eq(&self.configuration, configuration)
     }
 
+    #[inline]
     pub(crate) fn configuration(&self) -> &Configuration {
         &self.configuration
     }
 
     /// Every member but this node, in ascending order.
+    #[inline]
     pub(crate) fn peers(&self) -> &[NodeId] {
         &self.peers
     }
@@ -93,6 +96,7 @@ impl Membership {
     }
 
     /// Whether this replica is the only member.
+    #[inline]
     pub(crate) fn is_alone(&self) -> bool {
         self.voting && self.peers.is_empty()
     }

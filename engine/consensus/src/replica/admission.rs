@@ -84,7 +84,7 @@ impl ProposalRun<'_> {
         {
             return Err(Refused::Restoring);
         }
-        let entry = match proposal {
+        match proposal {
             Proposal::Append { batch, session, fence, expect, record_bytes, payload_crc } => {
                 assert!(batch.count > 0, "the caller refuses an empty batch");
                 // A retry is answered first. Its own first attempt could make the other checks fail.
@@ -96,28 +96,49 @@ impl ProposalRun<'_> {
                 }
                 AdmissionRules(&replica.log).append(fence, expect)?;
                 let control = Control::None;
-                NewEntry { kind: RecordKind::Data, session, fence, batch, control, record_bytes, payload_crc }
+                let entry = NewEntry {
+                    kind: RecordKind::Data,
+                    session,
+                    fence,
+                    batch,
+                    control,
+                    record_bytes,
+                    payload_crc,
+                };
+                self.check_room(&entry)?;
+                Ok(Admitted::New(self.replica.extend_at(clock, entry, None)))
             }
-            _ => match replica.decide(clock, proposal)? {
-                Decision::Enter(control) => {
-                    let now = replica.next_timestamp(clock);
-                    Overhead(&replica.log).admits(&control, now)?;
-                    NewEntry::of(control)
-                }
-                Decision::Answer(receipt) => return Ok(Admitted::Known(receipt)),
-            },
+            _ => self.admit_control(proposal),
+        }
+    }
+
+    /// Admits or refuses a proposal without records.
+    #[inline(never)]
+    fn admit_control(&mut self, proposal: Proposal) -> Result<Admitted, Refused> {
+        let entry = match self.replica.decide(self.clock, proposal)? {
+            Decision::Enter(control) => NewEntry::of(control),
+            Decision::Answer(receipt) => return Ok(Admitted::Known(receipt)),
         };
+        let now = self.replica.next_timestamp(self.clock);
+        Overhead(&self.replica.log).admits(&entry.control, now)?;
+        self.check_room(&entry)?;
+        let entry = self.replica.extend(self.clock, entry);
+        if matches!(entry.control, Control::LogStart { .. } | Control::Delete) {
+            self.replica.resend_uncommitted();
+        }
+        Ok(Admitted::New(entry))
+    }
+
+    /// Checks that the leader may make this entry now.
+    #[inline(always)]
+    fn check_room(&self, entry: &NewEntry) -> Result<(), Refused> {
         if self.is_transferring {
             return Err(Refused::Transferring);
         }
-        if replica.is_full(entry.record_bytes) && !replica.has_spare_room(&entry.control) {
+        if self.replica.is_full(entry.record_bytes) && !self.replica.has_spare_room(&entry.control) {
             return Err(Refused::Busy);
         }
-        let entry = replica.extend(clock, entry);
-        if matches!(entry.control, Control::LogStart { .. } | Control::Delete) {
-            replica.resend_uncommitted();
-        }
-        Ok(Admitted::New(entry))
+        Ok(())
     }
 
     /// Issues a ticket for all entries that were admitted so far. It may be reported only when all of them are durable.
@@ -200,7 +221,6 @@ impl Replica {
     }
 
     /// Decides a proposal without records: the content of its entry, or its answer if it needs no entry.
-    #[inline(never)]
     fn decide(&mut self, clock: Clock, proposal: Proposal) -> Result<Decision, Refused> {
         let now = self.next_timestamp(clock);
         let (rules, state) = (AdmissionRules(&self.log), self.log.newest_state());
@@ -277,6 +297,7 @@ impl Replica {
     }
 
     /// Returns the timestamp for an entry created now.
+    #[inline]
     fn next_timestamp(&mut self, clock: Clock) -> ReplicatedMs {
         let RoleState::Leader(leader) = &mut self.state else {
             panic!("only a leader assigns timestamps to entries")
@@ -287,6 +308,7 @@ impl Replica {
     /// Refuses a request whose session has expired at `at`. The log must contain an entry that proves the expiry.
     /// Otherwise the next leader, whose clock may be behind, could admit the refused request. If no entry is late
     /// enough, a no-op is appended.
+    #[cold]
     fn expired(
         &mut self,
         clock: Clock,

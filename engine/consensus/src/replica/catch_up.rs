@@ -236,7 +236,7 @@ impl Replica {
 
     /// Returns the last removed index if a base would restore lost state or allow damaged entries to be dropped.
     /// Otherwise returns `None`. Damage may hide the log's settings, so a replica with a state machine asks too.
-    #[inline]
+    #[inline(always)]
     pub fn base_wanted(&self) -> Option<Index> {
         let removed = self.log.base().index;
         let wanted = self.log.has_forgotten() && !self.environment.has_state_machine || self.log.is_damaged();

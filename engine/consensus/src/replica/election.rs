@@ -16,12 +16,13 @@ use crate::disk::DiskHealth;
 use crate::effects::{Effects, Outgoing, TroubleEvent};
 use crate::membership::Member;
 use crate::message::{AssertingMessage, FreeMessage, Message};
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{Clock, Generation, Index, NodeId, Position, Ticket, WallMs};
 
 /// The voters that granted, with their wall clocks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Votes {
-    granted: Vec<(NodeId, Option<ClockReport>)>,
+    granted: LazyBox<Vec<(NodeId, Option<ClockReport>)>>,
 }
 
 impl Votes {

@@ -127,6 +127,7 @@ impl Replica {
 
     /// Accepts `from` as the leader of `generation`, which must not be below the own one. Returns false if that
     /// generation already has another leader, which no correct peer claims.
+    #[inline(always)]
     pub(super) fn accept_leader(
         &mut self,
         clock: Clock,
@@ -158,6 +159,7 @@ impl Replica {
 
     /// Reconciles the log with the entries of a matching append: skips known entries, truncates conflicting ones, and
     /// appends the rest. Returns false, and appends nothing, if no correct leader would send them.
+    #[inline(always)]
     fn take(&mut self, clock: Clock, came: Entries<'_>, effects: &mut Effects) -> bool {
         let entries = came.metas;
         let known = |entry: &&EntryMeta| self.log.contains(entry.position);
@@ -185,6 +187,7 @@ impl Replica {
 
     /// Reports a leader that lacks committed entries, which means that some replica has violated invariant 8. The local
     /// entries are kept.
+    #[cold]
     pub(super) fn report_contradiction(
         &mut self,
         leader: NodeId,
@@ -199,6 +202,7 @@ impl Replica {
         }
     }
 
+    #[cold]
     pub(super) fn truncate(&mut self, clock: Clock, keep: Index, effects: &mut Effects) {
         // Invariant 8. An append was compared with the committed entries before.
         assert!(
@@ -245,7 +249,8 @@ impl Replica {
     /// Returns the leader to ask, if reads are waiting and the leader is known.
     #[inline]
     fn read_index_target(&self) -> Option<Member> {
-        let asks = self.follower_reads.wants_index() && matches!(self.state, RoleState::Follower);
+        let asks =
+            self.follower_reads.allocated()?.wants_index() && matches!(self.state, RoleState::Follower);
         self.contact
             .leader()
             .filter(|_| asks && !self.excluded)
@@ -253,6 +258,7 @@ impl Replica {
     }
 
     /// Returns the time at which the next request is due.
+    #[inline]
     pub(super) fn read_index_deadline(&self) -> Monotonic {
         self.read_index_target().map_or(Monotonic(u64::MAX), |_| self.follower_reads.deadline())
     }
@@ -291,9 +297,13 @@ impl Replica {
     }
 
     /// Answers the reads whose index is committed here.
+    #[inline]
     pub(super) fn serve_follower_reads(&mut self, effects: &mut Effects) {
-        if !self.pending.has_base() && !self.follower_reads.is_empty() {
-            self.follower_reads.reach(self.log.high_water(), effects);
+        if let Some(reads) = self.follower_reads.used()
+            && !self.pending.has_base()
+            && !reads.is_empty()
+        {
+            reads.reach(self.log.high_water(), effects);
         }
     }
 
@@ -349,7 +359,7 @@ fn is_well_formed(append: &Append, entries: &[EntryMeta]) -> bool {
 }
 
 /// Whether an entry has the fields of its kind, and no others.
-#[inline]
+#[inline(always)]
 pub(super) fn has_valid_content(entry: &EntryMeta) -> bool {
     let is_bare = || entry.batch == BatchHead::NONE && entry.session.is_none();
     entry.offset.0 <= NUMBER_MAX

@@ -174,6 +174,7 @@ impl FollowerReads {
     }
 
     /// Answers the reads whose index is at most `mark`, the local commit index.
+    #[inline(never)]
     pub(super) fn reach(&mut self, mark: Index, effects: &mut Effects) {
         while let Some((index, request, sent)) = self.answered.first().copied().filter(|(at, ..)| *at <= mark)
         {

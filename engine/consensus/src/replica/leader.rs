@@ -203,16 +203,20 @@ impl Replica {
         entry
     }
 
-    /// The next index for `peer`, if [`Self::take_append`] has anything to do for it.
-    #[inline]
-    pub fn next_append(&self, peer: NodeId) -> Option<Index> {
-        let RoleState::Leader(leader) = &self.state else { return None };
-        let peer = leader.progress.get(peer)?;
-        let is_due = peer.next() <= self.log.base().index
-            || peer.turn(self.log.last().index, self.bounds()) != NextSend::Wait;
-        is_due.then(|| peer.next())
+    /// Returns the first peer from the `place` in [`Self::peers`] on for which [`Self::take_base`] or
+    /// [`Self::take_append`] has anything to do, with its place and its next index. The shard can send
+    /// the entries up to `sendable`.
+    #[inline(always)]
+    pub fn next_recipient(&self, place: usize, sendable: Index) -> Option<(usize, Member, Index)> {
+        let (base, last) = (self.log.base().index, self.log.last().index.min(sendable));
+        let peers = self.progress().get(place..)?;
+        let found = peers.iter().position(|(_, peer)| {
+            peer.next() <= base || peer.wants_base() || peer.turn(last, self.bounds()) != NextSend::Wait
+        })?;
+        peers.get(found).map(|(to, peer)| (place + found, *to, peer.next()))
     }
 
+    #[inline]
     fn bounds(&self) -> InFlightLimits {
         InFlightLimits {
             messages_max: self.config.in_flight_messages_max,
@@ -225,11 +229,12 @@ impl Replica {
     /// `fit(first, last, bytes)` returns the last index and the size of the part of `first ..= last` that the shard can
     /// serve at once, or `None` if nothing is at hand. The part has at least one entry, and exceeds `bytes` only if it
     /// is a single entry.
+    #[inline]
     pub fn take_append(
         &mut self,
         clock: Clock,
         peer: NodeId,
-        fit: &mut dyn FnMut(Index, Index, u64) -> Option<(Index, u64)>,
+        fit: &mut impl FnMut(Index, Index, u64) -> Option<(Index, u64)>,
     ) -> Option<Append> {
         let bounds = self.bounds();
         let RoleState::Leader(leader) = &mut self.state else { return None };
@@ -299,6 +304,7 @@ impl Replica {
     }
 
     /// Returns the progress of each peer. Empty if this replica does not lead.
+    #[inline]
     pub(super) fn progress(&self) -> &[(Member, Progress)] {
         match &self.state {
             RoleState::Leader(leader) => leader.progress.as_slice(),
@@ -351,11 +357,16 @@ impl Replica {
     }
 
     /// Answers the reads that may be answered, and begins a round if others wait for one.
+    #[inline(always)]
     pub(super) fn serve_reads(&mut self, clock: Clock, effects: &mut Effects) {
-        let RoleState::Leader(leader) = &mut self.state else { return };
-        if leader.reads.is_empty() && leader.refusals.is_empty() {
-            return;
+        if self.status().awaits_proof {
+            self.serve_waiting_reads(clock, effects);
         }
+    }
+
+    #[inline(never)]
+    fn serve_waiting_reads(&mut self, clock: Clock, effects: &mut Effects) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
         let by_shard_heartbeats = leader.is_heard_by_shard_heartbeats(&self.membership);
         let wanted = leader
             .reads
@@ -442,6 +453,7 @@ impl Replica {
     }
 
     /// Handles the answer to an append or a heartbeat.
+    #[inline(always)]
     pub(super) fn on_reply(
         &mut self,
         clock: Clock,
@@ -568,6 +580,7 @@ impl Replica {
     }
 
     /// Stops counting `node`, because it lost confirmed entries.
+    #[cold]
     pub(super) fn lose_peer(&mut self, node: NodeId, end: Index, effects: &mut Effects) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(node) else { return };
@@ -582,6 +595,7 @@ impl Replica {
 
 impl Leader {
     /// Returns the timestamp for a new entry whose predecessor has the timestamp `last`.
+    #[inline]
     pub(super) fn assign_timestamp(
         &mut self,
         clock: Clock,

@@ -168,8 +168,10 @@ impl LeaderContact {
     }
 
     /// Returns the time at which a quiesced follower stops relying on shard heartbeats.
+    #[inline]
     pub(super) fn quiesced_until(&self, timeout: Duration) -> Monotonic {
-        self.heard.unwrap_or_default().after(timeout * QUIESCED_TIMEOUTS)
+        let nanos = Monotonic(0).after(timeout).0.saturating_mul(QUIESCED_TIMEOUTS.into());
+        Monotonic(self.heard.unwrap_or_default().0.saturating_add(nanos))
     }
 
     /// Lets a follower in `generation` rely on the shard heartbeats of its leader's shard.

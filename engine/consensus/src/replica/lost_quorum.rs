@@ -192,6 +192,7 @@ impl Replica {
     ///
     /// If that entry's generation is no longer known, the oldest known one is used. A session from before a recovery
     /// may then expire although it was not lost.
+    #[inline]
     pub fn session_in_log(&self, given: SessionId) -> SessionId {
         if self.generation.0 < GENERATIONS_LEFT_OUT {
             return given;

@@ -110,6 +110,7 @@ impl core::fmt::Display for Role {
 }
 
 #[derive(Clone, Debug)]
+#[repr(u8)] // a tag of its own is quicker to read
 enum RoleState {
     Follower,
     /// Asking for pre-votes. The hard state has not changed yet.
@@ -244,22 +245,12 @@ impl Replica {
         if self.removed || message.is_counted() && !self.membership.configuration().names(from) {
             return; // not even its generation is looked at
         }
-        if self.ignores_for_recovery(&message) {
+        if message.generation() != self.generation
+            && !self.admits_other_generation(clock, from, &message, effects)
+        {
             return;
         }
-        if self.is_from_dropped_replica(from, message.generation()) {
-            return self.on_misaddressed(from, effects);
-        }
-        if message.generation().0 > NUMBER_MAX {
-            return self.incidents.note_malformed("its generation is one that no partition reaches");
-        }
         self.end_turn_of_round();
-        if self.raises_generation(&message) && self.tickets.hard_states() >= HARD_STATES_MAX {
-            return; // the disk is far behind, and ignoring yet another generation is harmless
-        }
-        if message.generation() > self.generation_max(clock) {
-            return self.refuse_generation_jump(clock, from, &message, effects);
-        }
         match message {
             Message::Free(FreeMessage::PreVote { generation, last }) => {
                 self.on_pre_vote(clock, from, generation, last, effects);
@@ -300,6 +291,37 @@ impl Replica {
             }
             Message::Asserting(reply) => self.on_reply(clock, from.node, reply, effects),
         }
+    }
+
+    /// Decides whether a message of an earlier or a later generation is handled.
+    #[cold]
+    fn admits_other_generation(
+        &mut self,
+        clock: Clock,
+        from: Member,
+        message: &Message,
+        effects: &mut Effects,
+    ) -> bool {
+        if self.ignores_for_recovery(message) {
+            return false;
+        }
+        if self.is_from_dropped_replica(from, message.generation()) {
+            self.on_misaddressed(from, effects);
+            return false;
+        }
+        if message.generation().0 > NUMBER_MAX {
+            self.incidents.note_malformed("its generation is one that no partition reaches");
+            return false;
+        }
+        self.end_turn_of_round();
+        if self.raises_generation(message) && self.tickets.hard_states() >= HARD_STATES_MAX {
+            return false; // the disk is far behind, and ignoring yet another generation is harmless
+        }
+        if message.generation() > self.generation_max(clock) {
+            self.refuse_generation_jump(clock, from, message, effects);
+            return false;
+        }
+        true
     }
 
     /// Handles the WAL's report that `ticket` and all earlier tickets are durable.
@@ -345,18 +367,27 @@ impl Replica {
 
     /// Returns the time at which [`Self::tick`] is next due.
     pub fn deadline(&self) -> Monotonic {
-        match &self.state {
+        self.deadline_before(Monotonic(u64::MAX))
+    }
+
+    /// Returns the earlier of [`Self::deadline`] and `bound`. A busy leader need not find out for this whether it is quiet.
+    #[inline(always)]
+    pub fn deadline_before(&self, bound: Monotonic) -> Monotonic {
+        let deadline = match &self.state {
             RoleState::Leader(_) if self.excluded => Monotonic(0),
             // A sole member sends no heartbeats, and learns of damage without a tick.
             RoleState::Leader(_) if self.membership.peers().is_empty() => Monotonic(u64::MAX),
-            RoleState::Leader(leader) if self.is_quiet() => self.quiet_until(leader),
+            RoleState::Leader(leader) if leader.heartbeat_deadline < bound && self.is_quiet() => {
+                self.quiet_until(leader)
+            }
             RoleState::Leader(leader) => leader.heartbeat_deadline.min(self.transfer_deadline()),
             _ if self.removed => Monotonic(u64::MAX),
             _ if self.contact.is_quiesced() => {
                 self.contact.quiesced_until(self.config.election_timeout).min(self.read_index_deadline())
             }
             _ => self.timer.deadline().min(self.read_index_deadline()),
-        }
+        };
+        deadline.min(bound)
     }
 
     /// The facts that the shard keeps up to date for this replica.
@@ -382,16 +413,19 @@ impl Replica {
     }
 
     /// The members but this node.
+    #[inline]
     pub fn peers(&self) -> &[NodeId] {
         self.membership.peers()
     }
 
     /// Whether it leads.
+    #[inline]
     pub fn is_leader(&self) -> bool {
         matches!(self.state, RoleState::Leader(_))
     }
 
     /// The leader of the current generation, as far as known; this node if it leads.
+    #[inline]
     pub fn leader(&self) -> Option<NodeId> {
         self.contact.leader()
     }
@@ -421,7 +455,7 @@ impl Replica {
     /// Returns the offset after the entry at the high-water mark, or a lower bound while that is unknown.
     #[inline]
     pub fn end_offset(&self) -> Offset {
-        let replaced = self.pending.replaced_log();
+        let replaced = self.replaced_log();
         self.log.end_at_least(replaced.map_or(self.log.high_water(), |replaced| replaced.marks.high_water))
     }
 
@@ -429,11 +463,11 @@ impl Replica {
     #[inline(always)] // most callers use one of the marks
     pub fn marks(&self) -> Marks {
         let last = self.log.last().index;
-        if let Some(replaced) = self.pending.replaced_log() {
+        if let Some(replaced) = self.replaced_log() {
             return Marks { last, whole: replaced.marks.whole.min(last), ..replaced.marks };
         }
         Marks {
-            low_water: self.log.base().index.next(),
+            low_water: self.low_water(),
             durable: self.counted(),
             last,
             high_water: self.log.high_water(),
@@ -441,7 +475,14 @@ impl Replica {
         }
     }
 
+    /// See [`Marks::low_water`].
+    #[inline]
+    pub fn low_water(&self) -> Index {
+        self.replaced_log().map_or(self.log.base().index.next(), |replaced| replaced.marks.low_water)
+    }
+
     /// Whether a message whose ticket is now durable may still be sent. Its assertions must still be true.
+    #[inline]
     pub fn release(&self, message: &AssertingMessage) -> bool {
         // The leader takes an answer as a sign that this replica follows it, until it hears otherwise. A refusal to an
         // earlier leader has round 0.
@@ -516,6 +557,12 @@ impl Replica {
         }
     }
 
+    /// See [`PendingMarks::replaced_log`].
+    #[inline]
+    fn replaced_log(&self) -> Option<&pending_marks::ReplacedLog> {
+        self.pending.allocated()?.replaced_log()
+    }
+
     /// Restarts the election timer.
     fn await_leader(&mut self, clock: Clock) {
         self.timer.restart(clock.now, self.config.election_timeout);
@@ -532,19 +579,21 @@ impl Replica {
             assert!(mark <= self.log.last().index, "only what is in the log can be committed here");
             self.log.commit(mark);
             self.log.forget_tokens(self.config.fences_kept);
-            if !self.pending.has_base() {
+            if self.replaced_log().is_none() {
                 self.announce_commit(effects);
             }
         }
     }
 
     /// Reports the high-water mark to the shard, and answers the follower reads that waited for it.
+    #[inline]
     fn announce_commit(&mut self, effects: &mut Effects) {
         effects.committed = Some(self.log.high_water());
         self.serve_follower_reads(effects);
     }
 
     /// Emits a log step. Its ticket stands for the current end of the log and the current generation.
+    #[inline(always)]
     fn order(&mut self, kind: LogOpKind, effects: &mut Effects) -> Ticket {
         let ticket = self.tickets.issue(self.log.last().index, self.generation);
         effects.append.push(LogOp { ticket, kind });
@@ -553,6 +602,7 @@ impl Replica {
 
     /// Adopts `generation` and `vote` as the hard state. It is durable before any message asserts it (invariants 1, 2,
     /// 9).
+    #[cold]
     fn save_hard_state(
         &mut self,
         clock: Clock,
@@ -577,6 +627,7 @@ impl Replica {
     }
 
     /// Becomes a follower without a leader, in the same generation. Requests that wait here are answered.
+    #[cold]
     fn step_down(&mut self, clock: Clock, effects: &mut Effects) {
         if self.is_leader() {
             let fresh = self.fresh_since(clock);
@@ -598,6 +649,7 @@ impl Replica {
     }
 
     /// Queues a message that asserts the current generation and whatever else `ticket` makes durable.
+    #[inline(always)]
     fn send_after_ticket(
         &mut self,
         to: Member,

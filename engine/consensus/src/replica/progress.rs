@@ -155,7 +155,7 @@ impl Progress {
     /// confirmation and when a heartbeat is due.
     pub(super) fn pace(&mut self, last: Index, now: Monotonic, timeout: Duration) {
         if self.matched >= self.catch_up.until {
-            let short = now.since(self.catch_up.since) < timeout;
+            let short = now < self.catch_up.since.after(timeout);
             self.catch_up = CatchUp { until: last, since: now, short };
         }
     }
@@ -210,6 +210,7 @@ impl Progress {
     }
 
     /// Whether a base is due: the peer needs removed entries, and was not told since its last probe.
+    #[inline]
     pub(super) fn wants_base(&self) -> bool {
         matches!(self.mode, ProgressMode::Short { told: false, .. }) && !self.down && self.lost.is_none()
     }
@@ -238,6 +239,7 @@ impl Progress {
     }
 
     /// The message that may be sent, with the log ending at `last`.
+    #[inline]
     pub(super) fn turn(&self, last: Index, bounds: InFlightLimits) -> NextSend {
         match self.mode {
             _ if self.down => NextSend::Wait,
@@ -263,6 +265,7 @@ impl Progress {
     }
 
     /// Records that the entries from `next` to `last`, of size `bytes`, were sent.
+    #[inline]
     pub(super) fn sent(&mut self, last: Index, bytes: u64, now: Monotonic) {
         if self.flights.is_empty() {
             self.moved = now;
@@ -273,6 +276,7 @@ impl Progress {
     }
 
     /// Records that the peer confirmed everything up to `matched`. Returns whether that is progress.
+    #[inline(always)]
     pub(super) fn confirm(&mut self, matched: Index, now: Monotonic) -> bool {
         self.down = false;
         let news = matched > self.matched;
@@ -281,9 +285,8 @@ impl Progress {
             self.moved = now;
             self.repeats = 0;
         }
-        while let Some(flight) = self.flights.front().filter(|flight| flight.last <= self.matched) {
+        while let Some(flight) = self.flights.pop_front_if(|flight| flight.last <= self.matched) {
             self.flight_bytes = self.flight_bytes.saturating_sub(flight.bytes);
-            self.flights.pop_front();
         }
         match self.mode {
             // A confirmation below the probed index says nothing about that index.
@@ -300,6 +303,7 @@ impl Progress {
 
     /// Handles the refusal of an append after `prev`. `agree` is the highest index at which the logs may agree, or
     /// `None` if that is below `base`, the leader's base.
+    #[cold]
     pub(super) fn refuse(&mut self, prev: Index, agree: Option<Index>, base: Index, now: Monotonic) {
         self.down = false;
         let stale = match self.mode {
@@ -324,6 +328,7 @@ impl Progress {
     }
 
     /// Keeps `next` above the leader's `base`. A peer that needs earlier entries gets a base, or nothing for now.
+    #[inline]
     pub(super) fn clamp_next_above(&mut self, base: Index, now: Monotonic) {
         if self.next > base {
             return;
@@ -338,6 +343,7 @@ impl Progress {
         self.short = true;
     }
 
+    #[cold]
     fn probe_from(&mut self, next: Index) {
         self.mode = ProgressMode::Probe { sent: None };
         self.next = next;

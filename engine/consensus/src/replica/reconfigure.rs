@@ -24,6 +24,7 @@ use tidelog_types::{Clock, Index, Monotonic, NodeId, Position, RecordKind};
 
 impl Replica {
     /// The configuration in force: the newest in the log, committed or not.
+    #[inline]
     pub fn configuration(&self) -> &Configuration {
         self.membership.configuration()
     }
@@ -34,6 +35,7 @@ impl Replica {
     }
 
     /// This replica, as a member.
+    #[inline]
     pub fn member(&self) -> Member {
         self.membership.own()
     }
@@ -57,16 +59,21 @@ impl Replica {
     }
 
     /// Switches to the log's newest configuration, after the log has changed.
+    #[inline(always)]
     pub(super) fn follow_configuration(&mut self, now: Monotonic) {
         let newest = self
             .log
             .configurations()
             .newest()
             .map_or(self.membership.initial(), |(_, configuration)| configuration);
-        if self.membership.is_of(newest) {
-            return;
+        if !self.membership.is_of(newest) {
+            self.switch_configuration(now, Arc::clone(newest));
         }
-        self.membership = self.membership.changed(self.membership.own(), Arc::clone(newest)).into();
+    }
+
+    #[cold]
+    fn switch_configuration(&mut self, now: Monotonic, newest: Arc<Configuration>) {
+        self.membership = self.membership.changed(self.membership.own(), newest).into();
         if let Some(confirmed) = &mut self.confirmed {
             confirmed.follow(self.membership.members(), |_| Index::ZERO);
         }
@@ -188,6 +195,11 @@ impl Replica {
             return;
         }
         leader.settled = Some(at.index);
+        self.finish_change(clock, at, effects);
+    }
+
+    #[cold]
+    fn finish_change(&mut self, clock: Clock, at: Position, effects: &mut Effects) {
         if self.membership.configuration().is_joint() {
             tidelog_types::Branch::JointInherited.mark_if(at.generation < self.generation);
             let next = self.membership.configuration().left();
@@ -225,14 +237,20 @@ impl Replica {
 
     /// Sends removal notices to former members that have reconnected, or that this follower has not notified yet.
     /// Called when a heartbeat is due at the leader or arrives at a follower.
+    #[inline(always)]
     pub(super) fn notify_former_members(&mut self, effects: &mut Effects) {
         let at = self.log.configured_at();
-        if at == Position::ZERO
-            || at.index > self.log.high_water()
-            || self.membership.configuration().is_joint()
+        if at != Position::ZERO
+            && at.index <= self.log.high_water()
+            && !self.membership.configuration().is_joint()
         {
-            return;
+            self.send_removal_notices(at, effects);
         }
+    }
+
+    /// Sends the notices that are owed under the committed configuration of the entry `at`.
+    #[inline(never)]
+    fn send_removal_notices(&mut self, at: Position, effects: &mut Effects) {
         if !self.notices.is_announced(at) && !self.is_leader() {
             let former = self.former_members();
             self.notices.announce(at, former);

@@ -66,6 +66,7 @@ impl Replica {
 
     /// Takes verified entries from a peer. The ones that are damaged here become [`LogOpKind::Repair`] steps, for which
     /// the caller has the bytes.
+    #[cold]
     pub(super) fn repair(&mut self, clock: Clock, came: Entries<'_>, effects: &mut Effects) {
         let mut rest = came.metas;
         while let Some((first, _)) = rest.split_first() {
@@ -158,7 +159,7 @@ impl Replica {
 
     /// Returns the last entry that a state machine at `applied` may apply: committed, durable here, and with no damage
     /// in between. Damage to entries that are already applied does not matter.
-    #[inline]
+    #[inline(always)]
     pub fn applicable_after(&self, applied: Index) -> Index {
         let end = self.log.high_water().min(self.counted());
         self.log.damaged_from(applied.next()).map_or(end, |lost| end.min(lost.prev()))
@@ -196,7 +197,11 @@ impl Replica {
     }
 
     /// The last entry up to `end` that may be confirmed, and the ticket to wait for.
+    #[inline(always)]
     pub(super) fn confirmable(&self, end: Index) -> (Index, Ticket) {
+        if !self.log.has_had_damage() {
+            return (end, self.tickets.covering(end));
+        }
         let above = self.log.high_water().next();
         let end = self.log.damage().wanted_from(above).map_or(end, |(first, _)| end.min(first.prev()));
         (end, self.tickets.covering(end).max(self.log.damage().covering(above, end)))

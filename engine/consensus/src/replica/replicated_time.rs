@@ -26,7 +26,7 @@ impl ClockReport {
 
     /// The time that this clock should show now.
     fn estimate(&self, now: Monotonic) -> u64 {
-        let elapsed = u64::try_from(now.since(self.heard).as_millis()).unwrap_or(u64::MAX);
+        let elapsed = now.0.saturating_sub(self.heard.0) / 1_000_000;
         self.wall.0.saturating_add(elapsed)
     }
 }
@@ -42,6 +42,7 @@ pub(super) struct Timestamps {
 
 impl Timestamps {
     /// Returns the timestamp for the entry after one with timestamp `last`. `witness` gives a peer's clock, if known.
+    #[inline]
     pub(super) fn timestamp(
         &mut self,
         clock: Clock,
@@ -49,11 +50,21 @@ impl Timestamps {
         membership: &Membership,
         witness: impl Fn(NodeId) -> Option<ClockReport>,
     ) -> ReplicatedMs {
-        if let Some((at, timestamp)) = self.made
-            && at == clock.now
-        {
-            return timestamp.max(last);
+        match self.made {
+            Some((at, timestamp)) if at == clock.now => timestamp.max(last),
+            _ => self.read_clocks(clock, last, membership, witness),
         }
+    }
+
+    /// Returns the first timestamp of a turn.
+    #[inline(never)]
+    fn read_clocks(
+        &mut self,
+        clock: Clock,
+        last: ReplicatedMs,
+        membership: &Membership,
+        witness: impl Fn(NodeId) -> Option<ClockReport>,
+    ) -> ReplicatedMs {
         let estimate = |peer| witness(peer).map_or(0, |witness| witness.estimate(clock.now));
         let agreed = membership.agreed(clock.wall.0, estimate);
         let (since, from) = *self.anchor.get_or_insert((clock.now, last));

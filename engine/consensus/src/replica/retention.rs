@@ -26,9 +26,14 @@ pub const GAIN: u64 = 2;
 impl Replica {
     /// Whether this leader's entries from `first` on lead to an uncommitted log start that releases [`GAIN`] times
     /// their bytes.
+    #[inline]
     pub(super) fn leads_to_log_start(&self, first: Index) -> bool {
+        self.log.starts().newest_pending().is_some_and(|pending| self.is_worth_log_start(first, pending))
+    }
+
+    #[cold]
+    fn is_worth_log_start(&self, first: Index, (at, start): (Index, Index)) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        let Some((at, start)) = self.log.starts().newest_pending() else { return false };
         let between = |from, to| self.log.bytes_from(from).saturating_sub(self.log.bytes_from(to));
         // The samples of a long log are far apart, but the leader knows the size of its own uncommitted entries.
         let is_counted = first >= leader.first && first > self.log.high_water();
@@ -40,8 +45,7 @@ impl Replica {
     /// See [`crate::Status::log_start`].
     #[inline]
     pub(super) fn log_start(&self) -> Index {
-        let start =
-            self.pending.replaced_log().map_or(self.log.starts().committed(), |replaced| replaced.log_start);
+        let start = self.replaced_log().map_or(self.log.starts().committed(), |replaced| replaced.log_start);
         start.max(Index(1))
     }
 
@@ -145,11 +149,13 @@ impl Replica {
     }
 
     /// Whether [`crate::Input::Retain`] may find something to release.
+    #[inline]
     pub fn may_expire(&self) -> bool {
         self.has_active_retention() || Overhead(&self.log).is_releasable()
     }
 
     /// Whether the settings limit the log's age or size, and it has clients' entries that a later log start could release.
+    #[inline]
     fn has_active_retention(&self) -> bool {
         let state = self.log.newest_state();
         let is_bounded = state.settings().has_retention();

@@ -25,7 +25,7 @@ impl AdmissionRules<'_> {
     }
 
     /// Judges an append.
-    #[inline]
+    #[inline(always)]
     pub(super) fn append(self, fence: Option<Fence>, expect: Option<At>) -> Result<(), Refused> {
         let state = self.0.newest_state();
         if let Some(end) = state.sealed() {
@@ -56,6 +56,7 @@ impl AdmissionRules<'_> {
 
     /// Whether the log has reached `quota`. A retention that fits the quota may leave a little more than its size, and
     /// only further appends make it go on. That remainder does not count.
+    #[inline(never)]
     fn reaches_quota(self, quota: u64) -> bool {
         let (log, retention) = (self.0, self.0.newest_state().settings().retention_bytes);
         let is_retained =

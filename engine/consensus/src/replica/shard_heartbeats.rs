@@ -147,6 +147,7 @@ impl Replica {
 
     /// Records new activity at a leader. If it was quiet, its heartbeats resume one interval from now, because the new
     /// message is sent at once and serves as a heartbeat.
+    #[inline]
     pub(super) fn note_activity(&mut self, clock: Clock) {
         let is_late = |leader: &Leader| clock.now >= leader.heartbeat_deadline;
         let quiet = matches!(&self.state, RoleState::Leader(leader) if is_late(leader)) && self.is_quiet();

@@ -53,7 +53,7 @@ impl Tickets {
     }
 
     /// Issues the ticket of a step that leaves the log ending at `last` under `generation`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn issue(&mut self, last: Index, generation: Generation) -> Ticket {
         self.issued = Ticket(self.issued.0 + 1);
         self.pending.push_back(PendingTicket { ticket: self.issued, last, generation });
@@ -77,10 +77,9 @@ impl Tickets {
     /// Records that `ticket` and all earlier tickets are durable.
     pub(super) fn report(&mut self, ticket: Ticket) {
         assert!(ticket <= self.issued, "only what was asked for can become durable: {ticket}");
-        while let Some(pending) = self.pending.front().filter(|p| p.ticket <= ticket) {
+        while let Some(pending) = self.pending.pop_front_if(|p| p.ticket <= ticket) {
             self.index = self.index.max(pending.last);
             self.generation = pending.generation;
-            self.pending.pop_front();
         }
         self.reported = self.reported.max(ticket);
         while self.hard_states.front().is_some_and(|hard_state| *hard_state <= ticket) {
@@ -108,6 +107,7 @@ impl Tickets {
     }
 
     /// The ticket to wait for until the entries up to `index` are durable; 0 if they are.
+    #[inline(always)]
     pub(super) fn covering(&self, index: Index) -> Ticket {
         if index <= self.index {
             return Ticket(0);

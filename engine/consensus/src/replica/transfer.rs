@@ -205,6 +205,7 @@ impl Replica {
     }
 
     /// Whether a transfer is in its final stage, in which the leader creates no entries.
+    #[inline]
     pub(super) fn is_in_final_transfer_stage(&self) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         let last_part = |transfer: &Transfer| matches!(transfer.stage, TransferStage::Last { .. });
@@ -213,6 +214,7 @@ impl Replica {
 
     /// Aborts a transfer that has timed out, so that appends are refused for at most an election time-out even if the
     /// next tick is late.
+    #[inline]
     pub(super) fn end_late_transfer(&mut self, clock: Clock, effects: &mut Effects) {
         if clock.now >= self.transfer_deadline() {
             self.advance_transfer(clock, effects);
@@ -220,6 +222,7 @@ impl Replica {
     }
 
     /// Returns the time at which the transfer must be checked even without input.
+    #[inline]
     pub(super) fn transfer_deadline(&self) -> Monotonic {
         let RoleState::Leader(leader) = &self.state else { return Monotonic(u64::MAX) };
         match &leader.transfers.under_way {
@@ -230,7 +233,15 @@ impl Replica {
     }
 
     /// Advances or aborts the transfer, after input or at its deadline.
+    #[inline]
     pub(super) fn advance_transfer(&mut self, clock: Clock, effects: &mut Effects) {
+        if matches!(&self.state, RoleState::Leader(leader) if leader.transfers.is_under_way()) {
+            self.step_transfer(clock, effects);
+        }
+    }
+
+    #[cold]
+    fn step_transfer(&mut self, clock: Clock, effects: &mut Effects) {
         let (last, committed) = (self.log.last().index, self.log.high_water());
         let (now, timeout, generation) = (clock.now, self.config.election_timeout, self.generation);
         let RoleState::Leader(leader) = &mut self.state else { return };

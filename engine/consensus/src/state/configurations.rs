@@ -44,11 +44,13 @@ impl Configurations {
     }
 
     /// The newest known configuration, or `None` if that is the initial one.
+    #[inline]
     pub(crate) fn newest(&self) -> Option<&ConfigurationEntry> {
         self.entries.last()
     }
 
     /// The position of the newest known configuration.
+    #[inline]
     pub(crate) fn newest_at(&self) -> Position {
         self.newest().map_or(Position::ZERO, |(at, _)| *at)
     }

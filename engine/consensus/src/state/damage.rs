@@ -63,6 +63,7 @@ impl ConstDefault for Damage {
 }
 
 impl Damage {
+    #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
@@ -198,6 +199,7 @@ impl Damage {
     }
 
     /// Returns the first damaged run at or after `from` without a pending repair.
+    #[cold]
     pub(crate) fn wanted_from(&self, from: Index) -> Option<(Index, Index)> {
         let mut from = from;
         while let Some((first, last)) = self.all.first_from(from) {
@@ -221,6 +223,7 @@ impl Damage {
     }
 
     /// Completes the repairs up to `ticket`, which is durable.
+    #[cold]
     pub(crate) fn report(&mut self, ticket: Ticket) {
         while let Some(repair) = self.repairs.front().filter(|r| r.ticket <= ticket).copied() {
             self.remove(repair.first, repair.last);

@@ -28,11 +28,13 @@ struct OffsetSpan {
 }
 
 impl OffsetSpan {
+    #[inline]
     fn last(&self) -> Index {
         self.after.plus(self.entries)
     }
 
     /// Returns the end of the entry `index`, or of the span's last entry if `index` is later.
+    #[inline]
     fn end_up_to(&self, index: Index) -> Offset {
         let entries = self.entries.min(index.0 - self.after.0);
         self.end.plus(entries.saturating_mul(self.count.into()))
@@ -61,11 +63,16 @@ impl EndOffsets {
     #[inline]
     fn span_at(&self, index: Index) -> Option<&OffsetSpan> {
         let newest = self.spans.back().filter(|newest| newest.after <= index);
-        newest.or_else(|| self.spans.get(self.spans_to(index).checked_sub(1)?))
+        newest.or_else(|| self.search(index))
+    }
+
+    #[cold]
+    fn search(&self, index: Index) -> Option<&OffsetSpan> {
+        self.spans.get(self.spans_to(index).checked_sub(1)?)
     }
 
     /// Returns the last entry up to `index` whose end is known, and that end.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn known_up_to(&self, index: Index) -> (Index, Offset) {
         self.span_at(index)
             .map_or((Index::ZERO, Offset::ZERO), |span| (span.last().min(index), span.end_up_to(index)))
@@ -91,7 +98,7 @@ impl EndOffsets {
     ///
     /// # Errors
     /// The offset at which the entry has to begin, or its lower bound.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_next(&self, entry: &EntryMeta) -> Result<(), Offset> {
         let before = entry.position.index.prev();
         let (known, end) = self.known_up_to(before);
@@ -110,7 +117,7 @@ impl EndOffsets {
     }
 
     /// Records a new or a repaired entry that was checked.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn insert(&mut self, entry: &EntryMeta, high_water: Index) {
         let (after, count) = (entry.position.index.prev(), entry.batch.count);
         self.ahead.take_if(|ahead| ahead.0 == entry.position);

@@ -72,11 +72,13 @@ impl Generations {
     }
 
     /// The generation of the entry at `index`, the base included; none below the base and past the end.
+    #[inline]
     pub(crate) fn generation_at(&self, index: Index) -> Option<Generation> {
         if index < self.base.index { None } else { self.remembered_generation(index) }
     }
 
     /// Like `generation_at`, but also for remembered generations below the base.
+    #[inline]
     pub(crate) fn remembered_generation(&self, index: Index) -> Option<Generation> {
         if index > self.last {
             return None;
@@ -93,6 +95,7 @@ impl Generations {
         self.run_at_or_before(index).or(self.runs.first()).map_or(Generation::ZERO, |run| run.generation)
     }
 
+    #[inline(never)]
     fn run_at_or_before(&self, index: Index) -> Option<&GenerationStart> {
         let after = self.runs.partition_point(|run| run.first <= index);
         after.checked_sub(1).and_then(|at| self.runs.get(at))

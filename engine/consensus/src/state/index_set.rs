@@ -13,8 +13,9 @@ pub(crate) struct IndexSet {
 impl IndexSet {
     pub(crate) const EMPTY: IndexSet = IndexSet { runs: LazyBox::NONE };
 
+    #[inline]
     pub(crate) fn is_empty(&self) -> bool {
-        self.runs.is_empty()
+        self.runs.allocated().is_none_or(Vec::is_empty)
     }
 
     /// The number of indexes in the set.

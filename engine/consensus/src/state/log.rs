@@ -72,11 +72,13 @@ impl Log {
     }
 
     /// Returns the generation of the entry at `index`, or `None` if that entry is neither kept nor the log's base.
+    #[inline]
     pub fn generation_at(&self, index: Index) -> Option<Generation> {
         self.generations.generation_at(index)
     }
 
     /// Whether `entry` is kept, or is the log's base.
+    #[inline]
     pub(crate) fn contains(&self, entry: Position) -> bool {
         self.generation_at(entry.index) == Some(entry.generation)
     }
@@ -101,7 +103,7 @@ impl Log {
     }
 
     /// Returns the offset of the next record. It is unknown after an unknown entry, and directly after a base.
-    #[inline]
+    #[inline(always)]
     pub fn next_offset(&self) -> Option<Offset> {
         self.ends.after(self.last().index)
     }
@@ -221,7 +223,13 @@ impl Log {
     /// Whether any entry is damaged.
     #[inline]
     pub fn is_damaged(&self) -> bool {
-        !self.damage.is_empty()
+        self.damage.allocated().is_some_and(|damage| !damage.is_empty())
+    }
+
+    /// Whether an entry is damaged, or a repair may be pending.
+    #[inline]
+    pub(crate) fn has_had_damage(&self) -> bool {
+        self.damage.allocated().is_some()
     }
 
     /// The number of damaged entries.
@@ -238,7 +246,7 @@ impl Log {
     /// Returns the first damaged entry at or after `from`.
     #[inline]
     pub fn damaged_from(&self, from: Index) -> Option<Index> {
-        self.damage.first_from(from)
+        self.damage.allocated()?.first_from(from)
     }
 
     /// Whether the entry's effects are known, because it was read before it was damaged or has been repaired.
@@ -247,6 +255,7 @@ impl Log {
     }
 
     /// Returns the first entry at or after `from` whose effects are unknown.
+    #[inline]
     pub fn unknown_from(&self, from: Index) -> Option<Index> {
         self.sessions.unknown().first_from(from).map(|(first, _)| first)
     }
@@ -264,7 +273,7 @@ impl Log {
     }
 
     /// Whether entries were removed before their effects were known.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn has_forgotten(&self) -> bool {
         let is_removed = |lost: Index| lost <= self.base().index;
         self.unknown_from(Index(1)).is_some_and(is_removed)
@@ -433,6 +442,7 @@ impl Log {
     ///
     /// # Errors
     /// If the entry does not fit its session, or does not begin at the log's end. It is not appended then.
+    #[inline(always)]
     pub(crate) fn append(&mut self, entry: &EntryMeta) -> Result<(), SessionFault> {
         self.ends
             .check_next(entry)
@@ -455,7 +465,7 @@ impl Log {
             return false;
         }
         for entry in entries {
-            if self.sessions.apply(entry, self.high_water).is_err()
+            if self.sessions.apply_unsettled(entry, self.high_water).is_err()
                 || !self.take_change(entry, change_at(entry.position.index), initial)
             {
                 self.sessions.truncate(self.last().index);
@@ -463,6 +473,7 @@ impl Log {
                 return false;
             }
         }
+        self.sessions.settle_time(self.high_water);
         for entry in entries {
             self.push(entry);
         }
@@ -487,7 +498,7 @@ impl Log {
     }
 
     /// Appends an entry that the sessions have accepted.
-    #[inline]
+    #[inline(always)]
     pub(super) fn push(&mut self, entry: &EntryMeta) {
         self.generations.push(entry.position);
         self.ends.insert(entry, self.high_water);
@@ -510,6 +521,7 @@ impl Log {
     }
 
     /// Raises the high-water mark to at least `mark`. The changes up to there take effect.
+    #[inline(always)]
     pub(crate) fn commit(&mut self, mark: Index) {
         self.high_water = self.high_water.max(mark);
         self.starts.commit(self.high_water);
@@ -517,6 +529,7 @@ impl Log {
     }
 
     /// Evicts committed tokens of the consistent core while more than `kept` resources have one.
+    #[inline]
     pub(crate) fn forget_tokens(&mut self, kept: usize) {
         self.sessions.forget_tokens(kept, self.high_water);
     }
@@ -615,6 +628,7 @@ impl Log {
     }
 
     /// Completes the repairs up to `ticket`, which is durable.
+    #[inline]
     pub(crate) fn finish_repairs(&mut self, ticket: Ticket) {
         if let Some(damage) = self.damage.used() {
             damage.report(ticket);

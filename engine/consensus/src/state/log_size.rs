@@ -138,7 +138,8 @@ impl LogSize {
 
     /// The distance between the outermost samples from the entry `first` on.
     fn extent(&self, first: Index) -> [u64; 3] {
-        let first = self.samples.get(self.samples.partition_point(|sample| sample.index < first));
+        let search = || self.samples.get(self.samples.partition_point(|sample| sample.index < first));
+        let first = self.samples.front().filter(|oldest| oldest.index >= first).or_else(search);
         first.zip(self.samples.back()).map_or([0; 3], |(first, last)| first.distance_to(last))
     }
 
@@ -172,7 +173,7 @@ impl LogSize {
     }
 
     /// Accounts for an appended entry.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push(&mut self, entry: &EntryMeta) {
         if self.end >= self.due.0 || entry.timestamp >= self.due.1 {
             self.sample(entry);
@@ -261,6 +262,7 @@ impl LogSize {
     }
 
     /// Whether a client's entry lies at or above `first`.
+    #[inline]
     pub(crate) fn has_clients_from(&self, first: Index) -> bool {
         self.last_of_client.max(self.last_data) >= first.max(Index(1))
     }

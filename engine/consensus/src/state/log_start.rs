@@ -33,8 +33,9 @@ impl LogStarts {
     }
 
     /// The index of the newest uncommitted entry that sets a log start, and that log start.
+    #[inline]
     pub(crate) fn newest_pending(&self) -> Option<(Index, Index)> {
-        self.pending.back().copied()
+        self.pending.allocated()?.back().copied()
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
@@ -87,11 +88,12 @@ impl LogStarts {
     }
 
     /// Commits the log starts of the entries up to `mark`.
+    #[inline]
     pub(crate) fn commit(&mut self, mark: Index) {
-        while let Some((at, first)) = self.pending.front().copied().filter(|(at, _)| *at <= mark) {
+        let Some(pending) = self.pending.used() else { return };
+        while let Some((at, first)) = pending.pop_front_if(|(at, _)| *at <= mark) {
             assert!(first <= at, "a log start lies at or below its own entry");
             self.committed = self.committed.max(first);
-            self.pending.pop_front();
         }
     }
 

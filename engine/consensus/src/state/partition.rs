@@ -81,7 +81,10 @@ impl StateChange {
         let (index, era) = (entry.position.index, entry.position.generation.era());
         let is_plain =
             matches!(entry.control, Control::None | Control::Session { .. } | Control::SessionClose(_));
-        (!is_plain || era != entry.prev_generation.era()).then_some(StateChange {
+        if is_plain && era == entry.prev_generation.era() {
+            return None;
+        }
+        Some(StateChange {
             index,
             era,
             timestamp: entry.timestamp,

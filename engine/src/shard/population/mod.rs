@@ -234,9 +234,8 @@ impl Population {
             return Ok(false);
         }
         open.replicas.origins.insert(id, origin.clone());
-        if let Some(replica) = open.replicas.partitions.get_mut(id) {
+        if let Some(replica) = open.replicas.touch(id) {
             replica.set_fed(origin.fed);
-            open.replicas.touched.insert(id);
         }
         let own = (self.options.node, open.replicas.directory());
         let restored = open.replicas.dormant.remove(&id);

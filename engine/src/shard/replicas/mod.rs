@@ -18,7 +18,9 @@ use crate::mailbox::marks::Leadership;
 use crate::mailbox::origin::Origin;
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
 use crate::replica::queued::{BATCH_BYTES_ENOUGH, Blocked, QueuedRequest};
-use crate::replica::schedule::{AHEAD, IdleTracker, Partitions, TickQueue, TouchedPartitions, Visits};
+use crate::replica::schedule::{
+    AHEAD, IdleTracker, MarkedPartitions, Partitions, TickQueue, TouchedPartitions, Visits,
+};
 use crate::replica::{Context, Machine, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::services::{Liveness, ReadFor};
@@ -31,11 +33,13 @@ use members::{FormerReplica, FormerReplicas};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_consensus::{
-    DamagedRange, DiskState, FreeMessage, Input, Message, Observation, RestoredState, Role,
+    DamagedRange, DiskState, FreeMessage, Input, Member, Message, Observation, RestoredState, Role,
 };
 use tidelog_metadata::PartitionMap;
 use tidelog_types::memory::{QUEUE_KEPT, VisitPurpose};
-use tidelog_types::{AppendOptions, Clock, Incarnation, Monotonic, NodeId, PartitionId, Position, Ticket};
+use tidelog_types::{
+    AppendOptions, Clock, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, Ticket,
+};
 use tidelog_wal::{ReadError, ReadId, RecordRun, Wal, WalError, WalEvent};
 
 /// The maximum number of a shard's replicas that campaign at once. Thousands of elections together would take longer
@@ -55,18 +59,16 @@ pub(super) struct Replicas {
     /// When each replica wants its tick.
     ticks: TickQueue,
     /// Leaders that were touched since the last shard heartbeat, so their marks may have moved.
-    marked: TouchedPartitions,
+    marked: MarkedPartitions,
     /// Replicas that are campaigning.
     candidates: BTreeSet<PartitionId>,
     /// Touched in this turn: marks to publish, ticks to reschedule, peers to feed.
-    pub(super) touched: TouchedPartitions,
-    /// A spare list that is reused for `touched`.
-    visited: Vec<PartitionId>,
+    touched: TouchedPartitions,
     idle: IdleTracker,
     /// Prefetches the replicas that the current events concern.
     visits: Visits,
-    /// Partitions whose entries wait for the WAL's next batch before they can be sent.
-    unsent: Vec<PartitionId>,
+    /// Partitions whose entries wait for the WAL's next batch before they can be sent, each with its last frozen entry.
+    unsent: Vec<(PartitionId, Index)>,
     /// Peer messages of this turn.
     messages: Vec<(NodeId, PeerMessage)>,
     /// Shard heartbeats of this turn.
@@ -111,8 +113,17 @@ impl Replicas {
         self.directory
     }
 
+    /// Returns the replica of a partition, and marks it for the end of the turn.
+    #[inline]
+    pub(super) fn touch(&mut self, id: PartitionId) -> Option<&mut PartitionReplica> {
+        let replica = self.partitions.get_mut(id)?;
+        self.touched.insert(replica);
+        Some(replica)
+    }
+
     pub(super) fn touch_all(&mut self) {
-        self.partitions.iter().for_each(|(id, _)| self.touched.insert(id));
+        let ids: Vec<_> = self.partitions.iter().map(|(id, _)| id).collect();
+        ids.into_iter().for_each(|id| _ = self.touch(id));
     }
 
     /// Tells every replica that the disk has stalled. A quiesced leader would not notice: it has no tick due, and its
@@ -128,17 +139,31 @@ impl Replicas {
     }
 
     /// Passes a peer's message to its replica. Returns `false` if `message` is left as the part for which there is no room.
+    #[inline(always)]
     fn deliver_message(&mut self, cx: &mut Context<'_>, from: NodeId, message: &mut PeerMessage) -> bool {
-        if let Some((id, by)) = self.joining(message) {
-            cx.outbox.added(id, by);
-            return true;
+        match self.partitions.get_mut(message.partition) {
+            Some(p) if p.replica().member().added == message.ends.to => {
+                self.touched.insert(p);
+                p.message(cx, from, message)
+            }
+            _ => {
+                self.deliver_without_addressee(cx, from, message);
+                true
+            }
         }
-        let Some(partition) = self.partitions.get_mut(message.partition) else {
-            self.strays.push((from, message.clone()));
-            return true;
-        };
-        self.touched.insert(message.partition);
-        partition.message(cx, from, message)
+    }
+
+    /// Handles a message to a replica that this shard does not have.
+    #[cold]
+    fn deliver_without_addressee(&mut self, cx: &mut Context<'_>, from: NodeId, message: &PeerMessage) {
+        if let Some((id, by)) = self.joining(message) {
+            return cx.outbox.added(id, by);
+        }
+        let Some(p) = self.touch(message.partition) else { return self.strays.push((from, message.clone())) };
+        // A sender that addresses an earlier replica on this node may be out of date.
+        if message.ends.to < p.replica().member().added {
+            p.handle(cx, Input::Misaddressed(Member { node: from, added: message.ends.from }));
+        }
     }
 
     /// Whether steps of replicas wait for room in the WAL.
@@ -269,8 +294,8 @@ impl Replicas {
         self.visits.begin(&self.partitions, self.writes.runs().map(|id| (id, VisitPurpose::Append)));
         while let Some(id) = self.writes.next_run() {
             self.visits.next(&self.partitions, Some(cx.wal));
-            self.touched.insert(id);
             let p = self.partitions.get_mut(id).expect("the writes of a replica are refused when it ends");
+            self.touched.insert(p);
             if p.lacks_settings() || self.writes.is_held(id, Lack::Settings) {
                 self.writes.await_settings(cx.clock.now, |origin, error| cx.respond(origin, Err(error)));
                 continue;
@@ -293,8 +318,7 @@ impl Replicas {
 
     /// Passes a request that needs no room to its replica.
     fn bypass(&mut self, cx: &mut Context<'_>, mut queued: QueuedRequest) {
-        self.touched.insert(queued.partition);
-        if let Some(p) = self.partitions.get_mut(queued.partition) {
+        if let Some(p) = self.touch(queued.partition) {
             p.request(cx, std::slice::from_mut(&mut queued))
                 .expect("only a write to a leader's log needs room");
         }
@@ -308,7 +332,7 @@ impl Replicas {
             let request = Request::append(core, AppendOptions::new(), command.into());
             // If there is no room, the command is sent again later.
             _ = replica.request(cx, &mut [QueuedRequest::new(Origin::Node, core, request)]);
-            self.touched.insert(core);
+            self.touched.insert(replica);
         } else {
             cx.send_command(replica.replica(), command);
         }
@@ -400,13 +424,13 @@ impl Replicas {
                 let Replicas { partitions, ticks, .. } = &mut *self;
                 for p in partitions.iter_mut().filter(|p| from.holds(p.id())) {
                     p.observe(now, Observation::Unanswered(from.node));
-                    ticks.want(p.id(), p.deadline());
+                    ticks.want(p);
                 }
             }
             for (id, generation) in heartbeat.ended.iter().filter(|(id, _)| from.holds(*id)) {
                 if let Some(p) = self.partitions.get_mut(*id) {
                     p.handle(cx, Input::RoleEnded(from.node, Some(*generation)));
-                    self.touched.insert(*id);
+                    self.touched.insert(p);
                 }
             }
             self.visits
@@ -415,7 +439,7 @@ impl Replicas {
                 self.visits.next(&self.partitions, Some(cx.wal));
                 if let Some(p) = self.partitions.get_mut(*id) {
                     p.handle(cx, Input::HighWater(from.node, *generation, *mark));
-                    self.touched.insert(*id);
+                    self.touched.insert(p);
                 }
             }
             if changes.quiesces {
@@ -426,7 +450,7 @@ impl Replicas {
             let mut readers = cx.liveness.take_readers();
             readers.retain(|id| {
                 self.partitions.get_mut(*id).is_some_and(|p| {
-                    self.touched.insert(*id);
+                    self.touched.insert(p);
                     p.read_by_shard_heartbeats(cx)
                 })
             });
@@ -446,15 +470,11 @@ impl Replicas {
 
     /// Queues the high-water marks that have moved for the next shard heartbeats.
     pub(super) fn queue_marks(&mut self, liveness: &mut Liveness) {
-        let ids = self.marked.take(std::mem::take(&mut self.visited));
-        self.visits.begin(&self.partitions, ids.iter().map(|id| (*id, VisitPurpose::Other)));
-        for &id in &ids {
-            self.visits.next(&self.partitions, None);
-            let Some(p) = self.partitions.get_mut(id) else { continue };
+        self.marked.drain(&mut self.partitions, |p| {
+            let id = p.id();
             p.heartbeats()
                 .take_marks(|node, generation, mark| liveness.queue_mark(node, id, generation, mark));
-        }
-        self.visited = ids;
+        });
     }
 
     /// Handles a new channel to a peer's shard. Quiesced leaders contact the peer one after the other, because
@@ -480,10 +500,10 @@ impl Replicas {
             p.observe(clock.now, Observation::ChannelUp(peer.node));
             if was_quiet {
                 p.observe(clock.now, Observation::HeartbeatsCrowded((GREET_EVERY * quiet).min(longest)));
-                ticks.want(p.id(), p.deadline());
+                ticks.want(p);
                 quiet += 1;
             } else {
-                touched.insert(p.id());
+                touched.insert(p);
             }
         }
     }
@@ -528,7 +548,7 @@ impl Replicas {
         let Replicas { partitions, touched, .. } = self;
         for p in partitions.iter_mut().filter(|p| peer.holds(p.id())) {
             visit(p);
-            touched.insert(p.id());
+            touched.insert(p);
         }
     }
 
@@ -551,8 +571,7 @@ impl Replicas {
             match event {
                 WalEvent::Durable { partition, ticket } => {
                     self.visits.next(&self.partitions, Some(cx.wal));
-                    self.touched.insert(partition);
-                    if let Some(p) = self.partitions.get_mut(partition) {
+                    if let Some(p) = self.touch(partition) {
                         p.durable(cx, ticket);
                     }
                 }
@@ -571,8 +590,7 @@ impl Replicas {
                 WalEvent::Damaged { partition, first, last, generation, error } => {
                     // No replica repairs a kept log, so its segment could otherwise never be reused.
                     self.kept_logs.give_up(partition);
-                    self.touched.insert(partition);
-                    if let Some(p) = self.partitions.get_mut(partition) {
+                    if let Some(p) = self.touch(partition) {
                         p.found_damaged(cx, DamagedRange { first, last, generation }, &error.to_string());
                     }
                 }
@@ -591,12 +609,12 @@ impl Replicas {
         failure
     }
 
+    #[inline(never)]
     fn read_ended(&mut self, cx: &mut Context<'_>, read: ReadId, result: Result<RecordRun, ReadError>) {
         let what = cx.reads.finish(read);
         if let (Some(what), Err(error)) = (&what, &result) {
             let partition = what.partition();
-            self.touched.insert(partition);
-            if let Some(p) = self.partitions.get_mut(partition) {
+            if let Some(p) = self.touch(partition) {
                 p.read_failed(cx, error);
             }
         }
@@ -617,8 +635,7 @@ impl Replicas {
             Some(ReadFor::Peer { partition, peer }) => {
                 let bytes = result.as_ref().map_or(0, |run| run.read_bytes);
                 cx.reads.charge(cx.load, cx.clock.now, peer, bytes);
-                self.touched.insert(partition);
-                if let Some(p) = self.partitions.get_mut(partition) {
+                if let Some(p) = self.touch(partition) {
                     p.fetched(peer, result.ok());
                 }
             }
@@ -628,8 +645,7 @@ impl Replicas {
                 }
             }
             Some(ReadFor::Apply { partition }) => {
-                self.touched.insert(partition);
-                if let Some(p) = self.partitions.get_mut(partition) {
+                if let Some(p) = self.touch(partition) {
                     p.apply_read(cx, result.ok());
                 }
             }
@@ -644,7 +660,7 @@ impl Replicas {
             let Some(p) = self.partitions.get_mut(id) else { continue };
             match p.write_waiting(cx) {
                 true => cx.outbox.blocked(id),
-                false => self.touched.insert(id),
+                false => self.touched.insert(p),
             }
         }
     }
@@ -693,7 +709,7 @@ impl Replicas {
             #[allow(clippy::result_large_err)] // the read itself, given back
             let served_now = p.with_reader(cx, |reader, cx| reader.serve_now(cx, wanted));
             if p.parked() > 0 {
-                self.touched.insert(id); // its deadline may have changed
+                self.touched.insert(p); // its deadline may have changed
             }
             match served_now {
                 Ok(bytes) => cx.reads.served(bytes),
@@ -708,7 +724,7 @@ impl Replicas {
         for id in ids {
             if let Some(p) = self.partitions.get_mut(id) {
                 p.apply(cx);
-                self.touched.insert(id);
+                self.touched.insert(p);
             }
         }
     }
@@ -717,14 +733,9 @@ impl Replicas {
     pub(super) fn tick(&mut self, cx: &mut Context<'_>, map: Option<&PartitionMap>) {
         let now = cx.clock.now;
         let mut postponed = 0;
-        while let Some(id) = self.ticks.pop(now) {
+        while let Some(id) = self.ticks.pop(now, &mut self.partitions) {
             let Some(p) = self.partitions.get_mut(id) else { continue };
-            let at = p.deadline();
-            if at > now {
-                self.ticks.want(id, at);
-                continue;
-            }
-            self.touched.insert(id);
+            self.touched.insert(p);
             let is_due = |p: &PartitionReplica| {
                 p.replica().status().campaign_at.is_some_and(|at| at <= now) && !p.replica().is_alone()
             };
@@ -757,10 +768,9 @@ impl Replicas {
             }
         }
         std::mem::take(&mut self.lacking).into_iter().for_each(|id| snapshots.lacks(id));
-        let Replicas { partitions, touched, .. } = self;
-        snapshots.run(cx, partitions, &mut |id| {
-            touched.insert(id);
-        });
+        let mut changed = Vec::new();
+        snapshots.run(cx, &mut self.partitions, &mut |id| changed.push(id));
+        changed.into_iter().for_each(|id| _ = self.touch(id));
     }
 
     /// Visits each touched replica: it sends its entries, publishes its marks and names its next tick. Returns whether a
@@ -772,18 +782,16 @@ impl Replicas {
         mut changed: impl FnMut(PartitionId, ReplicaChange),
     ) -> bool {
         let now = cx.clock.now;
-        self.unsent.iter().for_each(|id| self.touched.insert(*id));
-        self.unsent.clear();
-        cx.reads.sweep(cx.load, now, |id| self.touched.insert(id));
-        let touched = self.touched.take(std::mem::take(&mut self.visited));
-        self.visits.begin(&self.partitions, touched.iter().map(|id| (*id, VisitPurpose::Other)));
+        cx.reads.sweep(cx.load, now, |id| _ = self.touch(id));
+        if !self.unsent.is_empty() {
+            self.touch_frozen(cx.wal);
+        }
         let mut led_otherwise = false;
-        for &id in &touched {
-            self.visits.next(&self.partitions, Some(cx.wal));
-            let Some(p) = self.partitions.get_mut(id) else { continue };
+        self.touched.drain(&mut self.partitions, |p| {
+            let id = p.id();
             p.seek_repair(cx);
-            if p.pump(cx) {
-                self.unsent.push(id);
+            if let Some(frozen) = p.pump(cx) {
+                self.unsent.push((id, frozen));
             }
             if p.publish() {
                 led_otherwise = true;
@@ -794,35 +802,47 @@ impl Replicas {
             }
             p.heartbeats().quiesce_if_led(cx.liveness, now);
             if p.heartbeats().leads_peers() {
-                self.marked.insert(id);
+                self.marked.insert(p);
             }
             if !self.candidates.is_empty() && p.replica().status().role != Role::Candidate {
                 self.candidates.remove(&id);
             }
-            if !p.is_damaged() {
+            if cx.outbox.has_damage() && !p.is_damaged() {
                 cx.outbox.repaired(id);
             }
-            if !self.full && p.wants_snapshot(now) {
+            if p.wants_snapshot(now) && !self.full {
                 self.due.insert(id);
             }
-            if !self.full && p.view().lacks_snapshot().is_some() {
+            if p.view().lacks_snapshot().is_some() && !self.full {
                 self.lacking.insert(id);
             }
-            self.ticks.want(id, p.deadline());
-        }
-        let period_ended = self.idle.turn(now, &touched, |id| {
-            self.partitions.get_mut(id).into_iter().for_each(PartitionReplica::shrink);
-            cx.wal.shrink(id);
+            self.ticks.want(p);
+            self.idle.note_visit(p);
+        });
+        let period_ended = self.idle.turn(now, &mut self.partitions, |p| {
+            p.shrink();
+            cx.wal.shrink(p.id());
         });
         if period_ended {
             self.messages.shrink_to(QUEUE_KEPT);
         }
-        self.visited = touched;
         if led_otherwise {
             self.bypass_stopped_line(cx);
         }
         assert!(cx.scratch.is_settled(), "what a step of one replica asks for is done before the next one's");
         period_ended
+    }
+
+    /// Touches the replicas of which the WAL has frozen further entries. A visit lists a replica in `unsent` anew.
+    #[inline(never)]
+    fn touch_frozen(&mut self, wal: &Wal) {
+        self.unsent.retain(|&(id, frozen)| {
+            let Some(p) = self.partitions.get_mut(id) else { return false };
+            if wal.sequenced(id) != frozen {
+                self.touched.insert(p);
+            }
+            !self.touched.contains(p)
+        });
     }
 
     /// Transfers leaderships before a stop, and returns the partitions that have no other leader yet. `left` is the
@@ -844,7 +864,7 @@ impl Replicas {
             if p.replica().status().transferring_to.is_some() {
                 return true;
             }
-            self.touched.insert(*id);
+            self.touched.insert(p);
             let begun = p.begin_transfer(cx, None);
             if let Err(why) = &begun {
                 tracing::warn!(partition = %id, %why, "the node stops while it leads: an election follows");
@@ -915,7 +935,7 @@ impl Replicas {
     pub(super) fn insert(&mut self, id: PartitionId, partition: PartitionReplica) {
         self.former.remove(&id);
         self.partitions.insert(id, partition);
-        self.touched.insert(id);
+        self.touch(id);
     }
 
     /// Adds a replica that had left its partition before the WAL was opened. Its log is kept until `kept_until`.
@@ -977,7 +997,7 @@ impl Replicas {
         }
         partition.heartbeats().end_role(cx.liveness);
         self.candidates.remove(&id);
-        self.ticks.forget(id);
+        self.ticks.forget(&mut partition);
         cx.outbox.forget(id);
         partition.end()
     }

@@ -130,7 +130,7 @@ mod tests {
             assert_eq!(logs.change_from(first, 2, |_| changed += 1), wanted.get(2).copied());
             assert_eq!(changed, wanted.len().min(2));
         }
-        assert!(logs.logs.hashed_capacity() < 16);
+        assert!(logs.logs.capacity() < 16);
     }
 
     #[test]
@@ -141,6 +141,6 @@ mod tests {
             logs.forget(PartitionId(id - 1000), &mut files);
         }
         assert_eq!((logs.iter_mut().count(), logs.ids.len()), (1000, 1000));
-        assert!(logs.logs.hashed_capacity() <= 4096);
+        assert!(logs.logs.capacity() <= 4096);
     }
 }

@@ -238,6 +238,7 @@ impl Sessions {
     }
 
     /// Returns the status of a request, for an entry with timestamp `at`. `writer` is the token of the last take-over.
+    #[inline]
     pub(crate) fn sequence_status(
         &self,
         request: SessionRef,
@@ -277,8 +278,18 @@ impl Sessions {
     ///
     /// # Errors
     /// If the entry does not fit. Nothing has changed then.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn apply(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
+        self.apply_unsettled(entry, high_water).map(|()| self.settle_time(high_water))
+    }
+
+    /// Like `apply`, for an entry of a run. [`Self::settle_time`] follows the last one.
+    #[inline(always)]
+    pub(crate) fn apply_unsettled(
+        &mut self,
+        entry: &EntryMeta,
+        high_water: Index,
+    ) -> Result<(), SessionFault> {
         let (index, timestamp) = (entry.position.index, entry.timestamp);
         if index <= self.forgotten {
             return Ok(()); // the adopted table already includes it
@@ -287,31 +298,33 @@ impl Sessions {
             self.apply_to_table(entry, high_water)?;
         }
         self.time.note(index, timestamp);
-        self.settle_time(high_water);
         Ok(())
     }
 
     /// The part of [`Self::apply`] for the entry's session and fence.
     #[inline(never)]
     fn apply_to_table(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
-        if let Some(fence) = resource_fence(entry) {
-            let (resource, newest) = (fence.resource, self.fences.newest(fence.resource));
-            if fence.token < newest {
-                return Err(SessionFault::Fence { resource, newest, found: fence.token });
-            }
+        let fenced = resource_fence(entry).map(|fence| (fence, self.fences.newest(fence.resource)));
+        if let Some((Fence { resource, token }, newest)) = fenced
+            && token < newest
+        {
+            return Err(SessionFault::Fence { resource, newest, found: token });
         }
         match (entry.control.session(), entry.session) {
             (Some(opening), _) => self.open(opening, entry, high_water)?,
             (_, Some(request)) => self.place(request, entry, high_water)?,
             _ => self.end(entry),
         }
-        if let Some(fence) = resource_fence(entry) {
-            self.fences.raise(entry.position.index, fence);
+        if let Some((fence, newest)) = fenced {
+            if fence.token > newest {
+                self.fences.raise(entry.position.index, fence);
+            }
             self.forgotten = self.forgotten.max(self.fences.settle(high_water));
         }
         Ok(())
     }
 
+    #[cold]
     fn open(
         &mut self,
         opening: (SessionKey, u64),
@@ -360,26 +373,19 @@ impl Sessions {
         high_water: Index,
     ) -> Result<(), SessionFault> {
         let (index, SessionRef { session: id, sequence }) = (entry.position.index, request);
-        let session = match self.sessions.get(&id) {
-            Some(session) if session.ending.is_none() => session,
+        let runs_max = self.runs_max();
+        let session = match self.sessions.get_mut(&id) {
+            Some(session) if session.ending.is_none() => {
+                check_sequence(session, request, entry, &self.unknown)?;
+                session
+            }
             // An unknown entry may have opened it.
-            None if self.unknown.contains(Index(id.0)) => &Session::default(),
+            None if self.unknown.contains(Index(id.0)) => {
+                check_sequence(&Session::default(), request, entry, &self.unknown)?;
+                self.sessions.entry(id).or_default()
+            }
             _ => return Err(SessionFault::Unknown { session: id }),
         };
-        // Unknown entries after the last known one may have held the skipped sequences.
-        let (next, after) = (session.next(), session.runs.back().map_or(id.0, SequenceRun::last_index));
-        let skipped = sequence.0.checked_sub(next);
-        let fits = skipped == Some(0)
-            || skipped.is_some_and(|n| n <= self.unknown.count_within(Index(after).next(), index));
-        if !fits {
-            return Err(SessionFault::Sequence { session: id, expected: Sequence(next), found: sequence });
-        }
-        // Only an unknown entry with a skipped sequence can have kept the session alive.
-        if skipped == Some(0) && session.is_expired(entry.timestamp) {
-            return Err(SessionFault::Unknown { session: id });
-        }
-        let runs_max = self.runs_max();
-        let session = self.sessions.entry(id).or_default();
         session.push(sequence.0, index.0, RequestDigest::of(entry));
         session.used.note(index, entry.timestamp);
         session.used.settle(high_water);
@@ -467,6 +473,26 @@ impl Sessions {
     /// The last entry that the table is known to include, even if the log ends before it.
     pub(crate) fn covered_to(&self) -> Index {
         self.forgotten
+    }
+}
+
+/// Checks that `entry`, which holds `request`, may follow the entries of its session.
+#[inline(always)]
+fn check_sequence(
+    session: &Session,
+    request: SessionRef,
+    entry: &EntryMeta,
+    unknown: &IndexSet,
+) -> Result<(), SessionFault> {
+    let (SessionRef { session: id, sequence }, next) = (request, session.next());
+    let after = || session.last_request().unwrap_or(Index(id.0));
+    match sequence.0.checked_sub(next) {
+        // Only an unknown entry with a skipped sequence can have kept the session alive.
+        Some(0) if session.is_expired(entry.timestamp) => Err(SessionFault::Unknown { session: id }),
+        Some(0) => Ok(()),
+        // Unknown entries after the last known one may have held the skipped sequences.
+        Some(skipped) if skipped <= unknown.count_within(after().next(), entry.position.index) => Ok(()),
+        _ => Err(SessionFault::Sequence { session: id, expected: Sequence(next), found: sequence }),
     }
 }
 

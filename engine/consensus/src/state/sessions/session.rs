@@ -67,6 +67,7 @@ impl Session {
     }
 
     /// The sequence that is admitted next, as far as known.
+    #[inline(always)]
     pub(super) fn next(&self) -> u64 {
         self.runs.back().map_or(self.forgotten + 1, SequenceRun::end)
     }
@@ -157,8 +158,11 @@ impl Session {
     }
 
     /// Appends `sequence` at `index`. It is the next sequence, or a later one if the log has unknown entries.
+    #[inline(always)]
     pub(super) fn push(&mut self, sequence: u64, index: u64, sum: RequestDigest) {
-        self.skip_sums(sequence - self.next());
+        if let skipped @ 1.. = sequence - self.next() {
+            self.skip_sums(skipped);
+        }
         self.sums.push_back(Some(sum));
         match self.runs.back_mut() {
             Some(run) if run.last_index() + 1 == index && run.end() == sequence => run.count += 1,
@@ -203,10 +207,11 @@ impl Session {
 
     /// Forgets the oldest sequences beyond the limits, as far as they are committed. Returns the index of the last one
     /// forgotten.
+    #[inline(always)]
     pub(super) fn trim(&mut self, runs_max: usize, high_water: Index) -> Index {
-        let mut last = Index::ZERO;
-        loop {
-            let kept = self.next() - 1 - self.forgotten;
+        let (mut last, newest) = (Index::ZERO, self.next() - 1);
+        while self.runs.len() > runs_max || newest - self.forgotten > RETRIES_KEPT as u64 {
+            let kept = newest - self.forgotten;
             let runs = self.runs.len();
             let Some(run) = self.runs.front_mut().filter(|run| run.index <= high_water.0) else { break };
             let settled = run.count.min(high_water.0 - run.index + 1);
@@ -223,8 +228,9 @@ impl Session {
                 self.runs.pop_front();
             }
         }
-        let kept = usize::try_from(self.next() - 1 - self.forgotten).unwrap_or(usize::MAX);
-        self.sums.drain(..self.sums.len().saturating_sub(kept));
+        while self.sums.len() as u64 > newest - self.forgotten {
+            self.sums.pop_front();
+        }
         last
     }
 }

@@ -35,6 +35,7 @@ impl TimestampIndex {
     }
 
     /// Returns the last rise at or before `index`.
+    #[inline]
     pub(super) fn at(&self, index: Index) -> Option<(Index, ReplicatedMs)> {
         if let Some(newest) = self.0.back().filter(|(at, _)| *at <= index) {
             return Some(*newest);
@@ -44,7 +45,7 @@ impl TimestampIndex {
     }
 
     /// Records the timestamp of the entry `index`, which is usually the newest one.
-    #[inline]
+    #[inline(always)]
     pub(super) fn note(&mut self, index: Index, timestamp: ReplicatedMs) {
         match self.0.back() {
             Some((last, newest)) if *last < index && *newest >= timestamp => {}
@@ -78,6 +79,7 @@ impl TimestampIndex {
     }
 
     /// Thins out the history from `told_apart` entries below `high_water` down.
+    #[inline(always)]
     pub(super) fn thin_out(&mut self, high_water: Index, told_apart: u64) {
         let settled = Index(high_water.0.saturating_sub(told_apart));
         while self.0.get(1).is_some_and(|(at, _)| *at <= settled) {
@@ -88,7 +90,8 @@ impl TimestampIndex {
 
 impl Sessions {
     /// Thins out the timestamps of the log as a whole.
-    pub(super) fn settle_time(&mut self, high_water: Index) {
+    #[inline]
+    pub(crate) fn settle_time(&mut self, high_water: Index) {
         let never_had_one =
             self.sessions.is_empty() && self.forgotten == Index::ZERO && self.unknown.is_empty();
         self.time.thin_out(high_water, if never_had_one { TOLD_APART_UNUSED } else { TOLD_APART });
