@@ -16,7 +16,6 @@ mod batch;
 pub mod clock;
 pub mod compare;
 pub mod device;
-pub mod disk_use;
 pub mod error;
 pub mod host;
 pub mod latency;

@@ -247,9 +247,9 @@ impl Report {
 mod tests {
     use super::*;
     use crate::clock::Moment;
-    use crate::disk_use::DiskUse;
     use crate::usage::Usage;
     use core::time::Duration;
+    use tidelog_io::DeviceCounters;
 
     fn report(acked: u64) -> Report {
         let mut measured =
@@ -260,7 +260,7 @@ mod tests {
             elapsed: Duration::from_secs(2),
             process_cpu: Duration::from_millis(300),
             thread_cpu: Duration::from_millis(100),
-            disk: Some(DiskUse {
+            disk: Some(DeviceCounters {
                 writes: 50,
                 bytes_written: 110_000,
                 bytes_read: 30_000,

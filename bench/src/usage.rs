@@ -5,13 +5,12 @@
 //! others were meanwhile.
 
 use crate::clock::{self, Moment};
-use crate::disk_use::DiskUse;
 use crate::slow::SlowProbe;
 use core::time::Duration;
 use std::fs;
 use std::path::Path;
 use tidelog::Engine;
-use tidelog_io::{Device, Storage};
+use tidelog_io::{Device, DeviceCounters, Storage};
 
 /// Reads the counters.
 #[derive(Debug)]
@@ -31,7 +30,7 @@ pub struct UsageSample {
     /// By server, so that one that is killed does not hide the time of the others.
     servers_cpu: Vec<Duration>,
     machine_cpu: Duration,
-    disk: Option<DiskUse>,
+    disk: Option<DeviceCounters>,
 }
 
 /// The resources used between two readings, or during several such spans.
@@ -48,7 +47,7 @@ pub struct Usage {
     /// Processor time of all other processes on the machine.
     pub other_cpu: Duration,
     /// The device's counters, or `None` if the device is not known.
-    pub disk: Option<DiskUse>,
+    pub disk: Option<DeviceCounters>,
 }
 
 impl Meter {
@@ -78,7 +77,7 @@ impl Meter {
             thread_cpu: clock::thread_cpu(),
             servers_cpu: self.servers.iter().map(|pid| process_cpu_of(*pid)).collect(),
             machine_cpu: fs::read_to_string("/proc/stat").map_or(Duration::ZERO, |t| machine_cpu(&t)),
-            disk: self.disk.as_ref().and_then(DiskUse::of),
+            disk: self.disk.as_ref().and_then(Device::counters),
         }
     }
 }
@@ -166,7 +165,13 @@ mod tests {
     #[test]
     fn spans_add_up_and_an_unknown_device_stays_unknown() {
         let disk = |n| {
-            Some(DiskUse { writes: n, bytes_written: 10 * n, bytes_read: 3 * n, flushes: n, busy_ms: 2 * n })
+            Some(DeviceCounters {
+                writes: n,
+                bytes_written: 10 * n,
+                bytes_read: 3 * n,
+                flushes: n,
+                busy_ms: 2 * n,
+            })
         };
         let span = |n, disk| Usage {
             elapsed: Duration::from_secs(1),

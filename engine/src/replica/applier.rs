@@ -33,8 +33,6 @@ pub(super) struct Applier {
     machine: Option<Box<HostedMachine>>,
     /// The last entry that the log cannot give to the state machine. Without one: everything that could have been applied.
     floor: Index,
-    /// Whether a disk read for the state machine is in flight.
-    reading: bool,
     waiting: WaitingList<Waiter>,
 }
 
@@ -45,6 +43,8 @@ struct HostedMachine {
     asking: Option<CallHandle<QueryAnswers>>,
     /// Whether a result over the size limit was already logged.
     told_of_long: bool,
+    /// Whether a disk read for the state machine is in flight.
+    reading: bool,
     /// The time at which the last batch went to the apply threads.
     batch_began: Monotonic,
 }
@@ -68,9 +68,15 @@ impl Applier {
     /// Creates the applier of a log whose entries up to `floor` were removed.
     pub(super) fn new(machine: Option<Machine>, floor: Index) -> Applier {
         let machine = machine.map(|machine| {
-            Box::new(HostedMachine { machine, asking: None, told_of_long: false, batch_began: Monotonic(0) })
+            Box::new(HostedMachine {
+                machine,
+                asking: None,
+                told_of_long: false,
+                reading: false,
+                batch_began: Monotonic(0),
+            })
         });
-        let mut applier = Applier { machine, floor, reading: false, waiting: WaitingList::new() };
+        let mut applier = Applier { machine, floor, waiting: WaitingList::new() };
         applier.skip_to(floor);
         applier
     }
@@ -271,12 +277,12 @@ impl Applier {
 
     /// See [`Machine::next_run`].
     pub(super) fn next_run(&self, limit: Index) -> Option<(Index, Index, usize)> {
-        self.machine().filter(|_| !self.reading)?.next_run(self.floor, limit)
+        self.machine.as_ref().filter(|it| !it.reading)?.machine.next_run(self.floor, limit)
     }
 
     /// Records whether a disk read for the next run is in flight.
     pub(super) fn set_reading(&mut self, reading: bool) {
-        self.reading = reading;
+        self.machine.iter_mut().for_each(|it| it.reading = reading);
     }
 
     /// Whether a run that was read from the disk is still the next one.

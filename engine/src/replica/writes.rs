@@ -578,7 +578,8 @@ fn await_entry(
         }
         let offsets = Offsets::new(next, origin.requests() * records_each);
         next = offsets.end;
-        applier.await_new(entry.position, new_waiter(cx, origin, AwaitedEntry::Append(offsets)));
+        let waiter = new_waiter(cx, origin, AwaitedEntry::Append(offsets));
+        applier.await_new(entry.position, waiter);
     }
 }
 

@@ -8,7 +8,7 @@ const MIDDLE_BYTES: core::ops::Range<usize> = 257..4096;
 
 /// Four bytes that leave the checksum in its initial state. With them in place of a leading checksum field, a header is
 /// summed in whole, aligned words.
-pub(crate) const NEUTRAL: [u8; 4] = [0xab, 0x9b, 0xe0, 0x9b];
+pub const CHECKSUM_NEUTRAL: [u8; 4] = [0xab, 0x9b, 0xe0, 0x9b];
 
 /// The CRC-32C of these bytes.
 #[must_use]
@@ -53,7 +53,7 @@ mod tests {
             let payload = bytes.get(start..).unwrap_or_default();
             prop_assert_eq!(checksum(payload), crc32c::crc32c(payload));
             prop_assert_eq!(checksum(payload), crc_fast::crc32_iscsi(payload));
-            prop_assert_eq!(checksum(payload), checksum(&[&NEUTRAL, payload].concat()));
+            prop_assert_eq!(checksum(payload), checksum(&[&CHECKSUM_NEUTRAL, payload].concat()));
         }
     }
 }

@@ -29,7 +29,7 @@ mod slots;
 
 pub use address::{Address, InvalidAddress};
 pub use batch::{BatchError, BatchHead, BatchRecords, frame_record, frame_records, framed_bytes};
-pub use checksum::checksum;
+pub use checksum::{CHECKSUM_NEUTRAL, checksum};
 pub use clock::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs};
 pub use conditions::{AppendOptions, Authority, Fence, ResourceId};
 pub use coverage::Branch;

@@ -11,7 +11,7 @@
 //! are zero. The payload is valid if and only if its own CRC-32C fits, which is the one that the client
 //! computed.
 
-use crate::checksum::NEUTRAL;
+use crate::checksum::CHECKSUM_NEUTRAL;
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use crate::{
     BatchHead, Fence, Generation, Import, Index, LogSettings, NodeId, Offset, Offsets, PackedName,
@@ -485,7 +485,7 @@ fn u64_at(bytes: &[u8; HEADER_BYTES], at: usize) -> u64 {
 /// The first eight bytes of a header while its checksum is computed.
 #[inline]
 fn neutral_word(payload_crc: u32) -> [u8; 8] {
-    (u64::from(payload_crc) << 32 | u64::from(u32::from_le_bytes(NEUTRAL))).to_le_bytes()
+    (u64::from(payload_crc) << 32 | u64::from(u32::from_le_bytes(CHECKSUM_NEUTRAL))).to_le_bytes()
 }
 
 /// The checksum of `head[4..]`, which begins with `payload_crc`.

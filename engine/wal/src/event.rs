@@ -105,7 +105,7 @@ pub struct Stats {
     pub syncs: u64,
     /// Sync markers submitted.
     pub markers: u64,
-    /// Records in submitted batches, padding included.
+    /// Records that were written, padding included. A new data entry counts once for each record of its batch.
     pub records: u64,
     /// Bytes of submitted batches.
     pub bytes: u64,

@@ -73,16 +73,47 @@ pub enum DeviceKind {
     Unknown,
 }
 
-/// The counters of a device since the machine started.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-#[serde(default)]
+/// The work of a device, since its start or in a span. It includes the work of other processes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DeviceCounters {
-    /// Writes completed.
+    /// Completed writes.
     pub writes: u64,
-    /// Bytes written.
+    /// Their bytes.
     pub bytes_written: u64,
-    /// Flushes of its cache completed.
+    /// The bytes of the completed reads.
+    pub bytes_read: u64,
+    /// Flushes of the device's cache.
     pub flushes: u64,
+    /// The time with a request in flight. The kernel samples it at its ticks.
+    pub busy_ms: u64,
+}
+
+impl DeviceCounters {
+    /// Parses a `stat` file, as Linux's `Documentation/block/stat.rst` describes it.
+    pub(super) fn parse(text: &str) -> Option<DeviceCounters> {
+        const SECTOR_BYTES: u64 = 512; // the file's unit, whatever the device's sector size
+        let field = |at: usize| text.split_whitespace().nth(at)?.parse::<u64>().ok();
+        let bytes = |at| field(at)?.checked_mul(SECTOR_BYTES);
+        Some(DeviceCounters {
+            writes: field(4)?,
+            bytes_written: bytes(6)?,
+            bytes_read: bytes(2)?,
+            flushes: field(15)?,
+            busy_ms: field(9)?,
+        })
+    }
+
+    /// Applies `each` to every pair of counters.
+    #[must_use]
+    pub fn combine(self, other: DeviceCounters, each: fn(u64, u64) -> u64) -> DeviceCounters {
+        DeviceCounters {
+            writes: each(self.writes, other.writes),
+            bytes_written: each(self.bytes_written, other.bytes_written),
+            bytes_read: each(self.bytes_read, other.bytes_read),
+            flushes: each(self.flushes, other.flushes),
+            busy_ms: each(self.busy_ms, other.busy_ms),
+        }
+    }
 }
 
 impl Device {
@@ -176,16 +207,6 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
         dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     paths.sort();
     paths
-}
-
-impl DeviceCounters {
-    /// Parses a `stat` file, as Linux's `Documentation/block/stat.rst` describes it.
-    pub(super) fn parse(text: &str) -> Option<DeviceCounters> {
-        const SECTOR_BYTES: u64 = 512; // the file's unit, whatever the device's sector size
-        let field = |at: usize| text.split_whitespace().nth(at)?.parse::<u64>().ok();
-        let bytes_written = field(6)?.checked_mul(SECTOR_BYTES)?;
-        Some(DeviceCounters { writes: field(4)?, bytes_written, flushes: field(15)? })
-    }
 }
 
 impl fmt::Display for Device {

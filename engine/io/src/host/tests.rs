@@ -155,7 +155,13 @@ fn a_machine_and_its_gaps() {
 #[test]
 fn counters_are_in_sectors_of_512_bytes() {
     let stat = "  1 2 3 4   2901 14774 1228160 2732 0 7120 39316 4002 59 96920 356 146 7";
-    let counters = DeviceCounters { writes: 2901, bytes_written: 1_228_160 * 512, flushes: 146 };
+    let counters = DeviceCounters {
+        writes: 2901,
+        bytes_written: 1_228_160 * 512,
+        bytes_read: 3 * 512,
+        flushes: 146,
+        busy_ms: 7_120,
+    };
     assert_eq!((DeviceCounters::parse(stat), DeviceCounters::parse("1 2")), (Some(counters), None));
 }
 

@@ -35,8 +35,8 @@ use crate::{
     BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoErrorKind, IoOptions, Op, Output,
     QuietSends,
 };
-use attempts::{Attempts};
 use crate::{FileId, IoClass, IoTag, SharedFile, SyncMode, Wait, Waker};
+use attempts::Attempts;
 use core::time::Duration;
 use files::File;
 use io_uring::{opcode, types};

@@ -272,12 +272,10 @@ impl FrameHeader {
 /// The checksum of a header's bytes behind its checksum field. Whole, aligned words are summed fastest.
 #[inline(always)]
 fn header_checksum(header: &[u8; HEADER_BYTES]) -> u32 {
-    /// These bytes leave the checksum in its initial state.
-    const NEUTRAL: [u8; 4] = [0xab, 0x9b, 0xe0, 0x9b];
     #[repr(align(8))]
     struct Words([u8; HEADER_BYTES]);
     let mut words = Words(*header);
-    words.0[..4].copy_from_slice(&NEUTRAL);
+    words.0[..4].copy_from_slice(&tidelog_types::CHECKSUM_NEUTRAL);
     checksum(&words.0)
 }
 

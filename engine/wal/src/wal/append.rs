@@ -117,6 +117,7 @@ impl Wal {
         };
         core.growing.span_entry(log, &span);
         core.growing.ticket(header.partition, log, ticket);
+        core.stats.records += u64::from(header.batch.count.saturating_sub(1));
         core.stats.copied_bytes += (shape.payload - shape.borrowed) as u64;
         Ok(())
     }
@@ -199,6 +200,7 @@ impl Wal {
             let payload = header.payload();
             assert!(header.is_entry_at(partition, meta.position), "the metas are the records'");
             follows(log, meta.position, meta.prev_generation);
+            core.stats.records += u64::from(meta.batch.count.saturating_sub(1));
             core.growing.count(record, payload.len());
             let offset = start + at;
             let place = lsn.plus(offset as u64);
