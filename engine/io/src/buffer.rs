@@ -61,7 +61,7 @@ struct IdleBuffers {
 impl IdleBuffers {
     fn take(&mut self, class: usize) -> Option<Region> {
         let region = self.classes[class].pop()?;
-        self.bytes -= region.capacity;
+        self.bytes -= region.capacity();
         Some(region)
     }
 
@@ -69,8 +69,9 @@ impl IdleBuffers {
     /// longer used do not stay.
     #[inline(always)]
     fn keep(&mut self, class: usize, region: Region, bytes_max: usize) {
-        if self.bytes + region.capacity <= bytes_max || self.make_room(class, region.capacity, bytes_max) {
-            self.bytes += region.capacity;
+        if self.bytes + region.capacity() <= bytes_max || self.make_room(class, region.capacity(), bytes_max)
+        {
+            self.bytes += region.capacity();
             self.classes[class].push(region);
         }
     }
@@ -96,13 +97,16 @@ pub type Gaps = [Range<u32>; 2];
 #[derive(Debug)]
 struct Region {
     start: NonNull<u8>,
-    capacity: usize,
+    /// The capacity, as a power of two. A region is small, because each operation and completion has room for one.
+    power: u8,
     /// Whether the region belongs to the pool's arena, and returns there instead of being freed.
     of_arena: bool,
     /// The slab that contains the region, or `None` for arena and heap memory. A slab is unmapped with its last region.
     slab: Option<Arc<Slab>>,
-    /// The ranges that its last user left zero.
-    zeros: Gaps,
+    /// The ranges that its last user left zero, within the first 64 KiB.
+    zeros: [Range<u16>; 2],
+    /// Whether the region's zeros are those of this use, and so hold for the next one.
+    has_gaps: bool,
 }
 
 /// A mapping that regions are cut from.
@@ -137,6 +141,9 @@ impl Drop for Slab {
 unsafe impl Send for Region {}
 
 impl Region {
+    const fn capacity(&self) -> usize {
+        1 << self.power
+    }
     fn layout(capacity: usize) -> Layout {
         Layout::from_size_align(capacity, PAGE_BYTES).expect("classes are small powers of two")
     }
@@ -146,10 +153,11 @@ impl Region {
         let start = unsafe { alloc_zeroed(layout) };
         Region {
             start: NonNull::new(start).unwrap_or_else(|| handle_alloc_error(layout)),
-            capacity,
+            power: power_of(capacity),
             of_arena: false,
             slab: None,
-            zeros: Gaps::default(),
+            zeros: [0..0, 0..0],
+            has_gaps: false,
         }
     }
 
@@ -159,10 +167,11 @@ impl Region {
             (0..slab.bytes / capacity).map(move |at| Region {
                 // SAFETY: within the slab's mapping.
                 start: unsafe { slab.start.add(at * capacity) },
-                capacity,
+                power: power_of(capacity),
                 of_arena: false,
                 slab: Some(Arc::clone(&slab)),
-                zeros: Gaps::default(),
+                zeros: [0..0, 0..0],
+                has_gaps: false,
             })
         })
     }
@@ -175,7 +184,7 @@ impl Drop for Region {
             return; // unmapped with the slab's last region
         }
         // SAFETY: allocated in `new` with the same layout, owned by nobody else.
-        unsafe { dealloc(self.start.as_ptr(), Region::layout(self.capacity)) }
+        unsafe { dealloc(self.start.as_ptr(), Region::layout(self.capacity())) }
     }
 }
 
@@ -212,7 +221,7 @@ impl BufferPool {
                 .unwrap_or_else(|| self.allocate(capacity)),
         };
         self.shared.live.fetch_add(capacity, Ordering::Relaxed);
-        AlignedBuf { region: ManuallyDrop::new(region), len, pool: self.clone(), has_gaps: false }
+        AlignedBuf { region: ManuallyDrop::new(region), len, pool: self.clone() }
     }
 
     #[cold]
@@ -222,7 +231,14 @@ impl BufferPool {
 
     fn take_of_arena(&self, capacity: usize) -> Option<Region> {
         let start = lock(self.shared.arena.as_ref()?).take(capacity)?;
-        Some(Region { start, capacity, of_arena: true, slab: None, zeros: Gaps::default() })
+        Some(Region {
+            start,
+            power: power_of(capacity),
+            of_arena: true,
+            slab: None,
+            zeros: [0..0, 0..0],
+            has_gaps: false,
+        })
     }
 
     /// Cuts a new slab, if the pool may keep the rest of it.
@@ -252,13 +268,13 @@ impl BufferPool {
     fn give_back(&self, mut region: Region) {
         if region.of_arena {
             if let Some(arena) = &self.shared.arena {
-                lock(arena).give_back(region.start, region.capacity);
+                lock(arena).give_back(region.start, region.capacity());
             }
             region.of_arena = false;
             std::mem::forget(region); // the arena owns the memory
             return;
         }
-        if let Some(class) = class_of(region.capacity) {
+        if let Some(class) = class_of(region.capacity()) {
             lock(&self.shared.idle).keep(class, region, self.shared.idle_bytes_max);
         }
     }
@@ -266,6 +282,11 @@ impl BufferPool {
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+fn power_of(capacity: usize) -> u8 {
+    assert!(capacity.is_power_of_two(), "classes are powers of two");
+    capacity.trailing_zeros() as u8
 }
 
 fn class_of(capacity: usize) -> Option<usize> {
@@ -277,8 +298,6 @@ fn class_of(capacity: usize) -> Option<usize> {
 #[derive(Debug)]
 pub struct AlignedBuf {
     region: ManuallyDrop<Region>,
-    /// Whether the region's zeros are those of this use, and so hold for the next one.
-    has_gaps: bool,
     len: usize,
     pool: BufferPool,
 }
@@ -307,8 +326,11 @@ impl AlignedBuf {
     /// If bytes that must be written are not within the buffer.
     #[inline]
     pub fn freeze_with_gaps(mut self, gaps: Gaps) -> Bytes {
-        let known = std::mem::replace(&mut self.region.zeros, gaps.clone());
+        let clip = |at: u32| u16::try_from(at).unwrap_or(u16::MAX);
+        let zeros = gaps.clone().map(|gap| clip(gap.start)..clip(gap.end));
+        let known = std::mem::replace(&mut self.region.zeros, zeros);
         for (gap, known) in gaps.iter().zip(&known) {
+            let known = u32::from(known.start)..u32::from(known.end);
             if gap.start < known.start {
                 self[gap.start as usize..gap.end.min(known.start) as usize].fill(0);
             }
@@ -319,7 +341,7 @@ impl AlignedBuf {
                 self[gap.start as usize..gap.end as usize].iter().fold(0, |all, byte| all | byte) == 0
             );
         }
-        self.has_gaps = true;
+        self.region.has_gaps = true;
         self.freeze()
     }
 }
@@ -352,10 +374,10 @@ impl Drop for AlignedBuf {
     fn drop(&mut self) {
         // SAFETY: this is the last use of the field.
         let mut region = unsafe { ManuallyDrop::take(&mut self.region) };
-        if !self.has_gaps {
-            region.zeros = Gaps::default();
+        if !std::mem::take(&mut region.has_gaps) {
+            region.zeros = [0..0, 0..0];
         }
-        self.pool.shared.live.fetch_sub(region.capacity, Ordering::Relaxed);
+        self.pool.shared.live.fetch_sub(region.capacity(), Ordering::Relaxed);
         self.pool.give_back(region);
     }
 }

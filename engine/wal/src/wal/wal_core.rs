@@ -335,12 +335,13 @@ impl WalCore {
         self.stats.records += u64::from(frozen.records);
         self.stats.bytes += frozen.bytes;
         self.stats.payload_bytes += frozen.payload_bytes;
-        self.retarget();
-        Op::WriteDurable {
+        let op = Op::WriteDurable {
             file: self.active.file,
             offset: frozen.link.lsn.0 - self.active.base().0,
             data: std::mem::take(&mut frozen.pages),
-        }
+        };
+        self.retarget();
+        op
     }
 
     /// The segments that nothing but a checkpoint or a read may need, ascending. On a full disk no summary can be
