@@ -346,7 +346,7 @@ impl Drop for Answers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::atomic::AtomicU32;
+    use std::sync::atomic::{AtomicU32, Ordering};
     use std::task::Wake;
     use std::time::Duration;
 

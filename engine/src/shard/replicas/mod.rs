@@ -835,10 +835,10 @@ impl Replicas {
 
     /// Touches the replicas of which the WAL has frozen further entries. A visit lists a replica in `unsent` anew.
     #[inline(never)]
-    fn touch_frozen(&mut self, wal: &Wal) {
+    fn touch_frozen(&mut self, wal: &mut Wal) {
         self.unsent.retain(|&(id, frozen)| {
             let Some(p) = self.partitions.get_mut(id) else { return false };
-            if wal.sequenced(id) != frozen {
+            if wal.sequence(id) != frozen {
                 self.touched.insert(p);
             }
             !self.touched.contains(p)

@@ -24,7 +24,7 @@ fn cost(load: &Load, keys: &[(&str, &str)]) -> (u64, Duration) {
     cost_on_disk(20, load, keys)
 }
 
-fn cost_on_disk(slowness: u32, load: &Load, keys: &[(&str, &str)]) -> (u64, Duration) {
+fn cost_on_disk(slowness: u64, load: &Load, keys: &[(&str, &str)]) -> (u64, Duration) {
     let mut config = Config::single("/data");
     for (key, value) in [("wal.segment_size", "32MiB"), ("wal.allocate_from", "0B")].iter().chain(keys) {
         config.set(key, value).unwrap();
