@@ -156,8 +156,7 @@ impl Driver {
             self.completions.drain(..).for_each(|completion| core.complete(completion));
             core.tick();
             if let Some(awaited) = core.report_durable(front, &mut self.waiters) {
-                // The first writers of a group must find the core taken, or they would write without the others. The last one is
-                // woken when the core is free, so that a lone writer finds it so.
+                // The last task is woken when the core is free. A lone writer could otherwise find it taken every time.
                 let last = self.waiters.pop_if(|waiter| matches!(waiter, WriteWaiter::Task(_)));
                 notify(self.waiters.drain(..), &Ok(()));
                 self.waiters.extend(last);

@@ -57,6 +57,8 @@ struct FrontState {
     /// The size and the waiter of each write after the last durable one.
     pending: VecDeque<(usize, Option<WriteWaiter>)>,
     pending_bytes: usize,
+    /// Whether several writes were pending when the last batch ended. Their writers are about to form the next group.
+    was_crowded: bool,
     /// The writers that wait for fewer pending bytes.
     blocked: Vec<Waker>,
     /// The reads that were queued and are not answered yet.
@@ -75,7 +77,7 @@ pub(crate) struct DriverWork {
     pub(crate) closing: bool,
 }
 
-/// The state of a blocking write that has found all earlier ones durable. Its caller may write the batch itself.
+/// The state of a blocking write that has found the log idle, and no other writers. Its caller may write the batch itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LoneWrite {
     /// The time at which the call returned.
@@ -163,6 +165,7 @@ impl Front {
             is_announced: false,
             pending: VecDeque::new(),
             pending_bytes: 0,
+            was_crowded: false,
             blocked: Vec::new(),
             reads: 0,
             disk_is_full: false,
@@ -252,7 +255,7 @@ impl Front {
         let bytes = batch.bytes + size_of::<Batch>();
         state.pending.push_back((bytes, None));
         state.pending_bytes += bytes;
-        let is_lone = is_blocking && write == durable + 1;
+        let is_lone = is_blocking && write == durable + 1 && !state.was_crowded;
         let is_left_to_caller = is_lone
             && self.is_watched.load(Ordering::Relaxed)
             && self.expects_wait_until.load(Ordering::Relaxed) != 0;
@@ -386,6 +389,7 @@ impl Front {
             return None;
         }
         self.durable.store(last, Ordering::Release);
+        state.was_crowded = state.pending.len() > 1;
         let awaited = last + state.pending.len() as u64;
         for (bytes, waiter) in state.pending.drain(..count) {
             state.pending_bytes -= bytes;

@@ -246,7 +246,7 @@ pub struct Durable {
 }
 
 impl Durable {
-    /// Blocks until the write is durable. If [`LocalLog::write`] has found the log idle, this thread writes the batch itself.
+    /// Blocks until the write is durable. A lone caller of [`LocalLog::write`] writes its batch on this thread.
     ///
     /// # Errors
     /// [`Error::Failed`], after which the write may or may not be in the log. [`Error::OwnThread`] in a callback.

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
     use crate::driver::Driver;
     use crate::{Batch, Options};
-    use std::task::Waker;
+    use std::task::{Poll, Waker};
     use std::time::Duration;
     use tidelog_io::{BlockingIo, IoOptions, watch_file_calls};
 
@@ -127,6 +127,19 @@ mod tests {
             } else {
                 assert!(driver.turn(Duration::ZERO) && log.front.is_durable(1));
             }
+        }
+    }
+
+    #[test]
+    fn the_first_writer_after_a_group_is_not_taken_for_a_lone_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let driver = open(&dir);
+        let log = driver.log();
+        for is_lone in [false, false, true] {
+            let written = log.front.write(&mut Batch::new(), Waker::noop(), true);
+            let Poll::Ready(Ok((write, lone))) = written else { panic!("{written:?}") };
+            assert_eq!(lone.is_some(), is_lone);
+            log.front.note_durable(write, &mut Vec::new());
         }
     }
 
