@@ -6,6 +6,7 @@
 use crate::mailbox::answer::Responder;
 use crate::mailbox::life_cycle::LifeCycle;
 use crate::mailbox::metrics::SharedMetrics;
+use crate::mailbox::origin::{Origin, QueuedRequest};
 use crate::mailbox::shared_view::SharedView;
 use crate::request::{Request, RequestError, UnavailableReason};
 use std::collections::VecDeque;
@@ -13,13 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tidelog_io::Waker;
-
-/// A request from this process, with the handle for its answer.
-#[derive(Debug)]
-pub(crate) struct InboxCommand {
-    pub(crate) request: Request,
-    pub(crate) asker: Responder,
-}
+use tidelog_types::PartitionId;
 
 /// The state that the handles share with the shard.
 #[derive(Debug, Default)]
@@ -33,7 +28,7 @@ struct SharedQueue {
 
 #[derive(Debug, Default)]
 struct Buffer {
-    commands: Vec<InboxCommand>,
+    commands: VecDeque<QueuedRequest>,
     /// The number of commands that the shard has swapped out, and left for a later turn.
     left: usize,
     is_closed: bool,
@@ -51,7 +46,7 @@ impl SharedQueue {
 pub struct Commands {
     shared: Arc<SharedQueue>,
     /// The buffer that was swapped out last.
-    taken: VecDeque<InboxCommand>,
+    taken: VecDeque<QueuedRequest>,
     pub(crate) life_cycle: Arc<LifeCycle>,
     /// Whether the shard runs on a thread of its own and may use worker threads.
     pub(crate) has_threads: bool,
@@ -73,21 +68,16 @@ impl Commands {
         has_dropped.load(Ordering::Relaxed) && has_dropped.swap(false, Ordering::Acquire)
     }
 
-    /// Takes the oldest command. [`Self::free_room`] must follow the last call of a turn.
+    /// The oldest commands, for the shard to take out. [`Self::free_room`] must follow the last call of a turn.
     #[inline]
-    pub(crate) fn next(&mut self) -> Option<InboxCommand> {
+    pub(crate) fn oldest(&mut self) -> &mut VecDeque<QueuedRequest> {
         if self.taken.is_empty() && !self.is_empty() {
-            self.swap();
+            let mut buffer = self.shared.lock();
+            std::mem::swap(&mut self.taken, &mut buffer.commands);
+            buffer.left = self.taken.len();
+            self.shared.queued.store(0, Ordering::Relaxed);
         }
-        self.taken.pop_front()
-    }
-
-    fn swap(&mut self) {
-        let emptied = std::mem::take(&mut self.taken).into();
-        let mut buffer = self.shared.lock();
-        self.taken = std::mem::replace(&mut buffer.commands, emptied).into();
-        buffer.left = self.taken.len();
-        self.shared.queued.store(0, Ordering::Relaxed);
+        &mut self.taken
     }
 
     /// Gives the room of the commands that were taken back to the handles.
@@ -111,7 +101,7 @@ impl Drop for Commands {
     /// Refuses the requests that the shard did not take before it ended. None of them was carried out.
     fn drop(&mut self) {
         self.shared.lock().is_closed = true;
-        while let Some(InboxCommand { asker, .. }) = self.next() {
+        while let Some(QueuedRequest { origin: Origin::Local(asker), .. }) = self.oldest().pop_front() {
             asker.fail(ended(&self.life_cycle));
         }
     }
@@ -149,7 +139,7 @@ pub(crate) fn inbox(capacity: usize, waker: Waker, life_cycle: Arc<LifeCycle>) -
 impl Inbox {
     /// Queues a request without waking the shard. Returns `false` if the request is already answered: a full
     /// queue answers *busy*, a stopped shard *unavailable*.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn hand_over(&self, request: Request, asker: Responder) -> bool {
         let mut buffer = self.shared.lock();
         let is_closed = buffer.is_closed;
@@ -159,7 +149,8 @@ impl Inbox {
             asker.fail(if is_closed { self.ended() } else { RequestError::busy(RETRY_AFTER) });
             return false;
         }
-        buffer.commands.push(InboxCommand { request, asker });
+        let partition = request.partition().unwrap_or(PartitionId::CORE);
+        buffer.commands.push_back(QueuedRequest::new(Origin::Local(asker), partition, request));
         self.shared.queued.store(buffer.commands.len(), Ordering::Relaxed);
         true
     }
@@ -243,7 +234,7 @@ mod tests {
         let (inbox, mut commands) = inbox(3, Waker::new(|| {}), Arc::default());
         let fill = || (0..9).filter(|_| inbox.hand_over(REQUEST, tidelog_api::backend::channel().0)).count();
         assert_eq!(fill(), 3);
-        commands.next().unwrap();
+        commands.oldest().pop_front().unwrap();
         commands.free_room();
         assert_eq!((fill(), commands.len()), (1, 3));
     }
@@ -253,7 +244,7 @@ mod tests {
         for _ in 0..200 {
             let (inbox, mut commands) = inbox(100, Waker::new(|| {}), Arc::default());
             let [_, left] = [(); 2].map(|()| inbox.request(REQUEST));
-            commands.next().unwrap();
+            commands.oldest().pop_front().unwrap();
             let shard = std::thread::spawn(move || drop(commands));
             let racing = [(); 50].map(|()| inbox.request(REQUEST));
             shard.join().unwrap();

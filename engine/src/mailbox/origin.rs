@@ -2,6 +2,32 @@
 
 use crate::mailbox::answer::Responder;
 use crate::model::transport::ClientRef;
+use crate::request::Request;
+use tidelog_types::PartitionId;
+
+/// A request with its sender. The replica that accepts it takes the sender out.
+#[derive(Debug)]
+pub(crate) struct QueuedRequest {
+    pub(crate) origin: Origin,
+    /// The consistent core stands for the node.
+    pub(crate) partition: PartitionId,
+    pub(crate) request: Request,
+    /// Whether a write stops when the growing batch has enough. Those from the inbox do, except the core's commands.
+    pub(crate) is_paced: bool,
+}
+
+impl QueuedRequest {
+    #[inline]
+    pub(crate) fn new(origin: Origin, partition: PartitionId, request: Request) -> QueuedRequest {
+        let is_paced = matches!(origin, Origin::Local(_)) && partition != PartitionId::CORE;
+        QueuedRequest { origin, partition, request, is_paced }
+    }
+
+    #[inline]
+    pub(crate) fn take_origin(&mut self) -> Origin {
+        std::mem::replace(&mut self.origin, Origin::Node)
+    }
+}
 
 /// The sender of a request.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 //! The protocol, the WAL and the followers then work once for all of them. A caller sees its own offset, and shares the
 //! entry's position. An append joins only if it would have been admitted alone, so packing changes no refusal.
 
-use super::queued::QueuedRequest;
+use crate::mailbox::origin::QueuedRequest;
 use crate::request::{Batch, Request, Write};
 use tidelog_protocol::{RUN_BYTES_MAX, RUN_RECORD_BYTES_MAX};
 use tidelog_types::{BatchHead, framed_bytes};

@@ -13,7 +13,7 @@ use super::log_writer::AppendSource;
 use super::repairer::{self, RepairContext};
 use super::replicator::{SharedRun, send_base};
 use super::{Context, PartitionReplica, ReceivedSnapshotMessage, copies};
-use crate::mailbox::origin::Origin;
+use crate::mailbox::origin::{Origin, QueuedRequest};
 use crate::model::transport::{PeerBody, PeerMessage, SnapshotMessage};
 use crate::request::Request;
 use bytes::Bytes;
@@ -202,7 +202,7 @@ impl PartitionReplica {
         if let Some(report) = report.filter(|it| self.refusal_of(it).is_none() && self.replica.is_leader()) {
             // If there is no room, the sender retries.
             let append = Request::append(self.id, AppendOptions::new(), report.encode().into());
-            _ = self.request(cx, &mut [super::queued::QueuedRequest::new(Origin::Node, self.id, append)]);
+            _ = self.request(cx, &mut [QueuedRequest::new(Origin::Node, self.id, append)]);
         }
     }
 

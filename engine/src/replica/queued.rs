@@ -1,25 +1,14 @@
-//! A request on its way to a replica, and the rule by which a write waits for the WAL's growing batch.
+//! The rule by which a write waits for the WAL's growing batch.
 
 use super::log_writer::LogWriter;
-use crate::mailbox::origin::Origin;
+use crate::mailbox::origin::QueuedRequest;
 use crate::request::{Request, Write};
-use tidelog_types::PartitionId;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_wal::Wal;
 
 /// The size at which the growing batch takes no more from the inbox. With two halves, one is encoded while the other is
 /// being written. A batch that took everything would leave its writers idle meanwhile.
 pub(crate) const BATCH_BYTES_ENOUGH: usize = 2 << 20;
-
-/// A request with its sender. The replica that accepts it takes the sender out.
-#[derive(Debug)]
-pub(crate) struct QueuedRequest {
-    pub(crate) origin: Origin,
-    pub(crate) partition: PartitionId,
-    pub(crate) request: Request,
-    /// Whether a write stops at [`Blocked::Enough`]. The line of writes sets it.
-    pub(crate) is_paced: bool,
-}
 
 /// The reason why a write waits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,16 +20,6 @@ pub(crate) enum Blocked {
 }
 
 impl QueuedRequest {
-    #[inline]
-    pub(crate) fn new(origin: Origin, partition: PartitionId, request: Request) -> QueuedRequest {
-        QueuedRequest { origin, partition, request, is_paced: false }
-    }
-
-    #[inline]
-    pub(super) fn take_origin(&mut self) -> Origin {
-        std::mem::replace(&mut self.origin, Origin::Node)
-    }
-
     /// Checks that the growing batch takes this write to a leader's log now.
     #[inline(always)]
     pub(super) fn check_room(&self, writer: &LogWriter, wal: &Wal) -> Result<(), Blocked> {

@@ -2,13 +2,13 @@
 //! transfers. Appends and operations are in `writes`, and reads are in `reads`.
 
 use super::log_writer::AppendSource;
-use super::queued::{Blocked, QueuedRequest};
+use super::queued::Blocked;
 use super::stall::CoreStall;
 use super::transfer::{WAITING_MAX, reason};
 use super::writes::oversized;
 use super::{AwaitedEntry, Context, PartitionReplica, Waiter, copies};
 use crate::mailbox::inbox::RETRY_AFTER;
-use crate::mailbox::origin::Origin;
+use crate::mailbox::origin::{Origin, QueuedRequest};
 use crate::request::{
     Admin, AdminReply, InvalidReason, Level, Operation, Read, Reply, Request, RequestError, Until, Write,
 };

@@ -8,11 +8,10 @@ use super::applier::Applier;
 use super::fencing::{FenceCheck, check_token};
 use super::log_writer::AppendSource;
 use super::packing::{Pack, PackLimits, packed_records};
-use super::queued::QueuedRequest;
 use super::read_queue::{AwaitedReply, READS_WAITING_MAX, RoundWaiter};
 use super::{AwaitedEntry, Context, PartitionReplica, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
-use crate::mailbox::origin::Origin;
+use crate::mailbox::origin::{Origin, QueuedRequest};
 use crate::request::{
     Batch, BusyReason, Conditions, Cursor, Description, InvalidReason, Operation, Reply, Request,
     RequestError, Response, SessionScope, TakenOver, UnavailableReason, Write,
@@ -132,6 +131,14 @@ impl PartitionReplica {
         }
         self.settle(cx, AppendSource::None);
         taken
+    }
+
+    /// Whether the writes so far need no visit at the end of the turn. A leader without peers has nothing to send or to
+    /// publish before its entries are durable, and that touches it.
+    #[inline]
+    pub(crate) fn awaits_only_its_disk(&self) -> bool {
+        let (replica, marks) = (&self.replica, self.replica.marks());
+        replica.is_leader() && replica.is_alone() && marks.durable < marks.last && self.reads.rounds() == 0
     }
 
     pub(super) fn open_session(

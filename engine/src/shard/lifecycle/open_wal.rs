@@ -2,9 +2,10 @@
 
 use super::recovery::InitialPlacement;
 use super::state::State;
+use crate::mailbox::origin::QueuedRequest;
 use crate::model::options::Options;
 use crate::model::transport::{PeerShard, Transport};
-use crate::replica::queued::{BATCH_BYTES_ENOUGH, Blocked, QueuedRequest};
+use crate::replica::queued::{BATCH_BYTES_ENOUGH, Blocked};
 use crate::replica::{ApplyBudget, Context, Outbox, Scratch};
 use crate::services::{BatchDelay, LeaseSettings, Liveness, ReadScheduler, WalLoad};
 use crate::shard::network::Network;

@@ -15,9 +15,9 @@ use super::population::origins::{Origins, PartitionOrigin};
 use super::requests::write_queue::{Lack, WriteQueue};
 use crate::mailbox::events::{Event, EventHub};
 use crate::mailbox::marks::Leadership;
-use crate::mailbox::origin::Origin;
+use crate::mailbox::origin::{Origin, QueuedRequest};
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
-use crate::replica::queued::{BATCH_BYTES_ENOUGH, Blocked, QueuedRequest};
+use crate::replica::queued::{BATCH_BYTES_ENOUGH, Blocked};
 use crate::replica::schedule::{
     AHEAD, IdleTracker, MarkedPartitions, Partitions, TickQueue, TouchedPartitions, Visits,
 };
@@ -30,7 +30,7 @@ use bytes::Bytes;
 use early::EarlyMessages;
 use kept_logs::KeptLogs;
 use members::{FormerReplica, FormerReplicas};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::{
     DamagedRange, DiskState, FreeMessage, Input, Member, Message, Observation, RestoredState, Role,
@@ -249,6 +249,21 @@ impl Replicas {
         id != PartitionId::CORE && (self.writes.collects(id) || may_begin())
     }
 
+    /// Moves up to `most` writes from the front of `commands` into the line. Returns their number.
+    #[inline]
+    pub(super) fn collect(&mut self, commands: &mut VecDeque<QueuedRequest>, most: usize) -> usize {
+        let mut last = None;
+        let joins = |command: &&QueuedRequest| {
+            let id = command.partition;
+            matches!(command.request, Request::Write(_))
+                && (last.replace(id) == Some(id) || self.may_collect(id))
+        };
+        let count =
+            commands.as_slices().0.iter().take(most.min(self.writes.room())).take_while(joins).count();
+        self.writes.take_paced(commands, count);
+        count
+    }
+
     /// Passes a request to its replica now, or queues it if it has to wait. Collected writes must have been passed on.
     pub(super) fn give(&mut self, cx: &mut Context<'_>, queued: QueuedRequest) {
         let is_write = matches!(queued.request, Request::Write(_));
@@ -295,8 +310,8 @@ impl Replicas {
         while let Some(id) = self.writes.next_run() {
             self.visits.next(&self.partitions, Some(cx.wal));
             let p = self.partitions.get_mut(id).expect("the writes of a replica are refused when it ends");
-            self.touched.insert(p);
             if p.lacks_settings() || self.writes.is_held(id, Lack::Settings) {
+                self.touched.insert(p);
                 self.writes.await_settings(cx.clock.now, |origin, error| cx.respond(origin, Err(error)));
                 continue;
             }
@@ -304,6 +319,9 @@ impl Replicas {
                 self.writes.split_client_runs();
             }
             self.writes.pass_run(|line| p.request(cx, line));
+            if !p.awaits_only_its_disk() {
+                self.touched.insert(p);
+            }
         }
         self.writes.blocked().is_none()
     }

@@ -2,8 +2,7 @@
 //! the node or to a replica. Appends and reads do not pass here (`requests`).
 
 use crate::control::RouteTarget;
-use crate::mailbox::origin::Origin;
-use crate::replica::queued::QueuedRequest;
+use crate::mailbox::origin::{Origin, QueuedRequest};
 use crate::request::{
     Admin, AdminReply, InvalidReason, Read, Reply, Request, RequestError, Response, Routes,
     UnavailableReason, Write,

@@ -8,8 +8,7 @@ pub(super) mod write_queue;
 
 use super::Shard;
 use super::replicas::Replicas;
-use crate::mailbox::origin::Origin;
-use crate::replica::queued::QueuedRequest;
+use crate::mailbox::origin::{Origin, QueuedRequest};
 use crate::request::{Read, Request, RequestError};
 use refusals::Refusals;
 use tidelog_io::Io;
@@ -35,15 +34,23 @@ impl Shard {
         if self.inbox.life_cycle.is_stopping() {
             self.stop();
         }
-        if self.inbox.is_empty() {
-            return;
-        }
-        for _ in 0..COMMANDS_PER_TURN {
-            if self.state.open().is_some_and(|open| open.replicas.writes.closes_inbox()) {
-                break;
+        let mut left = COMMANDS_PER_TURN;
+        while left > 0
+            && !self.inbox.is_empty()
+            && !self.state.open().is_some_and(|open| open.replicas.writes.closes_inbox())
+        {
+            let commands = self.inbox.oldest();
+            if let Some(open) = self.state.open_mut().filter(|_| !self.stop.refuses_work())
+                && let collected @ 1.. = open.replicas.collect(commands, left)
+            {
+                left -= collected;
+                if open.replicas.writes.room() == 0 {
+                    self.pass_writes(io);
+                }
+            } else if let Some(command) = commands.pop_front() {
+                left -= 1;
+                self.take_request(io, command.origin, command.request);
             }
-            let Some(command) = self.inbox.next() else { break };
-            self.take_request(io, Origin::Local(command.asker), command.request);
         }
         self.inbox.free_room();
         self.pass_writes(io);

@@ -12,9 +12,9 @@
 //! The queue knows neither replicas nor the WAL.
 
 use crate::mailbox::inbox::RETRY_AFTER;
-use crate::mailbox::origin::Origin;
-use crate::replica::queued::{Blocked, QueuedRequest};
-use crate::request::{Admin, Read, Request, RequestError};
+use crate::mailbox::origin::{Origin, QueuedRequest};
+use crate::replica::queued::Blocked;
+use crate::request::{Read, Request, RequestError};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tidelog_types::{Monotonic, PartitionId};
@@ -62,8 +62,6 @@ pub(in crate::shard) struct WriteQueue {
     paced: usize,
     /// The number of writes that came since the line was last [grouped](Self::group).
     fresh: usize,
-    /// Whether one of them has a lower partition than the write before it.
-    is_mixed: bool,
     holds: BTreeMap<(PartitionId, Lack), HeldRequests>,
     held: usize,
     held_bytes: usize,
@@ -86,24 +84,37 @@ impl WriteQueue {
         request: Request,
     ) -> bool {
         self.fresh += 1;
-        self.is_mixed |= self.line.back().is_some_and(|last| last.partition > partition);
-        // The slot is filled in place. `push_back` would copy the write twice more.
-        let blank = || QueuedRequest::new(Origin::Node, partition, Request::Admin(Admin::AcceptTime));
-        self.line.resize_with(self.line.len() + 1, blank);
-        let slot = self.line.back_mut().expect("the line has grown");
-        // Writes from the inbox are paced, except the core's commands.
-        slot.is_paced = matches!(origin, Origin::Local(_)) && partition != PartitionId::CORE;
-        slot.origin = origin;
-        slot.request = request;
-        self.paced += usize::from(slot.is_paced);
-        self.line.len() >= COLLECTED_MAX
+        let write = QueuedRequest::new(origin, partition, request);
+        self.paced += usize::from(write.is_paced);
+        self.line.push_back(write);
+        self.room() == 0
+    }
+
+    /// Moves the first `count` of these paced writes to the end of the line.
+    #[inline]
+    pub(in crate::shard) fn take_paced(&mut self, writes: &mut VecDeque<QueuedRequest>, count: usize) {
+        self.fresh += count;
+        self.paced += count;
+        if self.line.is_empty() && count == writes.len() {
+            std::mem::swap(&mut self.line, writes);
+        } else {
+            self.line.extend(writes.drain(..count));
+        }
+    }
+
+    /// The number of writes that may be collected before they must be passed on.
+    #[inline]
+    pub(in crate::shard) fn room(&self) -> usize {
+        COLLECTED_MAX.saturating_sub(self.line.len())
     }
 
     /// Brings the new writes to each partition together, in their order. The writes that have waited stay in front.
     #[inline]
     pub(in crate::shard) fn group(&mut self) {
         let waited = self.line.len().saturating_sub(std::mem::take(&mut self.fresh));
-        if std::mem::take(&mut self.is_mixed) {
+        if self.line.len() > waited + 1
+            && !self.line.range(waited..).is_sorted_by_key(|write| write.partition)
+        {
             self.line.make_contiguous()[waited..].sort_by_cached_key(|write| write.partition);
         }
     }
@@ -142,6 +153,9 @@ impl WriteQueue {
                 Err(why) => return self.blocked = Some(why),
             };
             self.paced -= front[..taken].iter().filter(|write| write.is_paced).count();
+            if taken == self.line.len() {
+                return self.line.clear();
+            }
             self.line.drain(..taken);
         }
     }
