@@ -16,7 +16,6 @@ use crate::sys;
 use bytes::Bytes;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::mem::ManuallyDrop;
-use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -90,9 +89,6 @@ impl IdleBuffers {
     }
 }
 
-/// Two ranges of a buffer.
-pub type Gaps = [Range<u32>; 2];
-
 /// Owned page-aligned memory.
 #[derive(Debug)]
 struct Region {
@@ -103,10 +99,6 @@ struct Region {
     of_arena: bool,
     /// The slab that contains the region, or `None` for arena and heap memory. A slab is unmapped with its last region.
     slab: Option<Arc<Slab>>,
-    /// The ranges that its last user left zero, within the first 64 KiB.
-    zeros: [Range<u16>; 2],
-    /// Whether the region's zeros are those of this use, and so hold for the next one.
-    has_gaps: bool,
 }
 
 /// A mapping that regions are cut from.
@@ -156,8 +148,6 @@ impl Region {
             power: power_of(capacity),
             of_arena: false,
             slab: None,
-            zeros: [0..0, 0..0],
-            has_gaps: false,
         }
     }
 
@@ -170,8 +160,6 @@ impl Region {
                 power: power_of(capacity),
                 of_arena: false,
                 slab: Some(Arc::clone(&slab)),
-                zeros: [0..0, 0..0],
-                has_gaps: false,
             })
         })
     }
@@ -231,14 +219,7 @@ impl BufferPool {
 
     fn take_of_arena(&self, capacity: usize) -> Option<Region> {
         let start = lock(self.shared.arena.as_ref()?).take(capacity)?;
-        Some(Region {
-            start,
-            power: power_of(capacity),
-            of_arena: true,
-            slab: None,
-            zeros: [0..0, 0..0],
-            has_gaps: false,
-        })
+        Some(Region { start, power: power_of(capacity), of_arena: true, slab: None })
     }
 
     /// Cuts a new slab, if the pool may keep the rest of it.
@@ -318,32 +299,6 @@ impl AlignedBuf {
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
-
-    /// Like [`Self::freeze`], and makes `gaps` zero. The caller must not have written to them: bytes that were in the
-    /// same gap at the memory's last use are not written again.
-    ///
-    /// # Panics
-    /// If bytes that must be written are not within the buffer.
-    #[inline]
-    pub fn freeze_with_gaps(mut self, gaps: Gaps) -> Bytes {
-        let clip = |at: u32| u16::try_from(at).unwrap_or(u16::MAX);
-        let zeros = gaps.clone().map(|gap| clip(gap.start)..clip(gap.end));
-        let known = std::mem::replace(&mut self.region.zeros, zeros);
-        for (gap, known) in gaps.iter().zip(&known) {
-            let known = u32::from(known.start)..u32::from(known.end);
-            if gap.start < known.start {
-                self[gap.start as usize..gap.end.min(known.start) as usize].fill(0);
-            }
-            if known.end < gap.end {
-                self[gap.start.max(known.end) as usize..gap.end as usize].fill(0);
-            }
-            debug_assert!(
-                self[gap.start as usize..gap.end as usize].iter().fold(0, |all, byte| all | byte) == 0
-            );
-        }
-        self.region.has_gaps = true;
-        self.freeze()
-    }
 }
 
 impl AsRef<[u8]> for AlignedBuf {
@@ -373,10 +328,7 @@ impl core::ops::DerefMut for AlignedBuf {
 impl Drop for AlignedBuf {
     fn drop(&mut self) {
         // SAFETY: this is the last use of the field.
-        let mut region = unsafe { ManuallyDrop::take(&mut self.region) };
-        if !std::mem::take(&mut region.has_gaps) {
-            region.zeros = [0..0, 0..0];
-        }
+        let region = unsafe { ManuallyDrop::take(&mut self.region) };
         self.pool.shared.live.fetch_sub(region.capacity(), Ordering::Relaxed);
         self.pool.give_back(region);
     }
@@ -403,24 +355,6 @@ mod tests {
         drop(held);
         assert_eq!(pool.live_bytes(), 0, "what is kept for reuse is not in use");
         assert_eq!(lock(&pool.shared.idle).classes[0].len(), 8);
-    }
-
-    #[test]
-    fn gaps_are_zero_whatever_the_memory_held() {
-        let pool = BufferPool::new(PAGE_BYTES);
-        let ranges = || (0..5).flat_map(|start| (start..5).map(move |end| start..end));
-        for (first, second) in ranges().flat_map(|first| ranges().map(move |second| (first.clone(), second)))
-        {
-            pool.take(1).fill(9);
-            for gap in [first, second] {
-                let gaps = [gap.clone(), 10 - gap.end..10 - gap.start];
-                let wanted: Vec<_> =
-                    (0..10).map(|at| u8::from(!gaps.iter().any(|gap| gap.contains(&at)))).collect();
-                let mut buffer = pool.take(1);
-                (0..10).filter(|at| wanted[*at] == 1).for_each(|at| buffer[at] = 1);
-                assert_eq!(buffer.freeze_with_gaps(gaps)[..10], wanted);
-            }
-        }
     }
 
     #[test]

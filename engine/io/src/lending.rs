@@ -1,6 +1,6 @@
 //! A buffer whose finished part is read by others while the rest is still written.
 
-use crate::buffer::{AlignedBuf, Gaps};
+use crate::buffer::AlignedBuf;
 use bytes::Bytes;
 use std::ops::Range;
 use std::ptr::NonNull;
@@ -71,15 +71,14 @@ impl LendingBuf {
         Bytes::from_owner(Loan { start, len: range.len(), _owner: self.shared.clone() })
     }
 
-    /// See [`AlignedBuf::freeze_with_gaps`].
+    /// See [`AlignedBuf::freeze`].
     #[inline]
-    pub fn freeze_with_gaps(mut self, gaps: Gaps) -> Bytes {
+    pub fn freeze(mut self) -> Bytes {
         let Some(mut own) = self.own else {
-            gaps.iter().for_each(|gap| self.slot(gap.start as usize, gap.len()).fill(0));
             return self.lend(0..self.len);
         };
         own.truncate(self.len);
-        own.freeze_with_gaps(gaps)
+        own.freeze()
     }
 }
 
@@ -113,8 +112,8 @@ mod tests {
         let loan = buffer.lend(1..3);
         buffer.slot(0, 1).fill(1);
         buffer.truncate(5);
-        let whole = buffer.freeze_with_gaps([3..4, 0..0]);
-        assert_eq!((&whole[..], whole[1..].as_ptr()), (&[1, 7, 7, 0, 7][..], loan.as_ptr()));
+        let whole = buffer.freeze();
+        assert_eq!((&whole[..], whole[1..].as_ptr()), (&[1, 7, 7, 7, 7][..], loan.as_ptr()));
         drop(whole);
         assert!(pool.live_bytes() > 0 && loan[..] == [7, 7]);
         drop(loan);

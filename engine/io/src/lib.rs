@@ -62,7 +62,7 @@ mod waking;
 
 pub use backend::{BackEndError, open_back_end};
 pub use blocking::BlockingIo;
-pub use buffer::{AlignedBuf, BufferPool, Gaps};
+pub use buffer::{AlignedBuf, BufferPool};
 pub use capabilities::{Capabilities, RingFeatures, SwitchedOff};
 pub use cores::{cores, pin_to_core, unpin};
 #[cfg(feature = "testing")]

@@ -15,7 +15,7 @@ use crate::format::{
 };
 use crate::index::partition::PartitionLog;
 use bytes::Bytes;
-use tidelog_io::{BufferPool, Gaps};
+use tidelog_io::BufferPool;
 use tidelog_types::limits::{APPEND_BYTES_MAX, BATCH_BYTES_MAX, PAGE_BYTES, RECORD_ALIGN};
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Lsn, PartitionId, RecordHeader, RecordKind, Ticket, checksum};
@@ -419,15 +419,15 @@ impl GrowingBatch {
             echo: Vec::new(),
         };
         let mut last = self.chunks.pop().expect("begun above");
+        last.slot(self.at, total - self.at).fill(0);
         footer.encode_into(self.spans.own(), self.spans.echo(), last.slot(footer_offset, footer_len));
-        let gaps = [last.gap(self.at, footer_offset), last.gap(footer_offset + footer_len, total)];
         last.close(total);
         let count = self.chunks.iter().map(Chunk::pieces_max).sum::<usize>() + last.pieces_max();
         let (mut pages, mut pieces) = (Vec::with_capacity(count), OffsetPieces::with_capacity(count));
         if !self.chunks.is_empty() {
-            self.chunks.drain(..).for_each(|chunk| chunk.freeze(Gaps::default(), &mut pages, &mut pieces));
+            self.chunks.drain(..).for_each(|chunk| chunk.freeze(&mut pages, &mut pieces));
         }
-        last.freeze(gaps, &mut pages, &mut pieces);
+        last.freeze(&mut pages, &mut pieces);
 
         let link = BatchLink { lsn: self.lsn, crc, seq: self.seq };
         self.predicted = (total - self.borrowed).max(self.predicted - self.predicted / 8);

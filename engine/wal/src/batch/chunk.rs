@@ -6,7 +6,7 @@
 use crate::batch::frozen::OffsetPieces;
 use crate::batch::layout::whole_pages;
 use bytes::{Buf, Bytes};
-use tidelog_io::{AlignedBuf, Gaps, LendingBuf, PIECES_MAX};
+use tidelog_io::{AlignedBuf, LendingBuf, PIECES_MAX};
 use tidelog_types::limits::{BATCH_BYTES_MAX, LARGE_PAYLOAD_BYTES, PAGE_BYTES};
 
 const _: () = assert!(
@@ -39,12 +39,6 @@ impl Chunk {
     #[inline]
     pub(super) fn slot(&mut self, at: usize, len: usize) -> &mut [u8] {
         self.buffer.slot(at - self.start - self.borrowed, len)
-    }
-
-    /// The range of the buffer for the offsets `from .. to`, which lie behind everything that is borrowed.
-    pub(super) fn gap(&self, from: usize, to: usize) -> core::ops::Range<u32> {
-        let shift = self.start + self.borrowed;
-        (from - shift) as u32..(to - shift) as u32 // within a batch
     }
 
     /// The first `N` bytes.
@@ -93,10 +87,10 @@ impl Chunk {
     }
 
     /// Appends the chunk's bytes to two lists. `pages` is divided at pages, for the disk. `pieces` is divided only
-    /// before and after borrowed bytes, for readers, and has the offset of each piece. The unwritten `gaps` become zero.
+    /// before and after borrowed bytes, for readers, and has the offset of each piece.
     #[inline(always)]
-    pub(super) fn freeze(self, gaps: Gaps, pages: &mut Vec<Bytes>, pieces: &mut OffsetPieces) {
-        let mut own = self.buffer.freeze_with_gaps(gaps);
+    pub(super) fn freeze(self, pages: &mut Vec<Bytes>, pieces: &mut OffsetPieces) {
+        let mut own = self.buffer.freeze();
         // The bytes of `own` that each list has, and the offset that its first byte would have without further loans.
         let (mut written, mut read, mut start) = (0, 0, self.start);
         for &(at, ref bytes) in &self.loans {
