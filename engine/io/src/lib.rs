@@ -39,7 +39,6 @@ mod file_calls;
 mod foreground;
 mod guest;
 mod host;
-mod lending;
 mod lock;
 mod op;
 mod options;
@@ -70,7 +69,6 @@ pub use file_calls::{FileCall, watch_file_calls};
 pub use foreground::{Foreground, OpHandle};
 pub use guest::{Guest, GuestHandle, Next, wait_readable};
 pub use host::{Device, DeviceCounters, DeviceKind, Machine, Mount, Storage};
-pub use lending::LendingBuf;
 pub use lock::{DirectoryLock, LockError, check_unlocked, lock_directory, may_change, may_lock_directory};
 pub use op::{
     Completion, ConnId, FileId, FileIdentity, IoClass, IoError, IoErrorKind, IoTag, ListenerId, Op, OpenMode,

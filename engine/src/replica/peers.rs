@@ -228,7 +228,7 @@ impl PartitionReplica {
                 cx.liveness.want(id);
             });
         }
-        let frozen = cx.wal.sequence(id);
+        let frozen = cx.wal.sequenced(id);
         let marks = self.replica.marks();
         self.replicator.observe_commits(cx.clock.now, marks.high_water, marks.last);
         if self.replica.next_recipient(0, frozen).is_some() {

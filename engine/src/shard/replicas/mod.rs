@@ -853,10 +853,10 @@ impl Replicas {
 
     /// Touches the replicas of which the WAL has frozen further entries. A visit lists a replica in `unsent` anew.
     #[inline(never)]
-    fn touch_frozen(&mut self, wal: &mut Wal) {
+    fn touch_frozen(&mut self, wal: &Wal) {
         self.unsent.retain(|&(id, frozen)| {
             let Some(p) = self.partitions.get_mut(id) else { return false };
-            if wal.sequence(id) != frozen {
+            if wal.sequenced(id) != frozen {
                 self.touched.insert(p);
             }
             !self.touched.contains(p)

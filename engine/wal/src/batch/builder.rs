@@ -357,13 +357,6 @@ impl GrowingBatch {
         self.tickets.iter().map(|t| t.0)
     }
 
-    /// The records so far, for readers. They are not copied.
-    pub(crate) fn share(&mut self) -> OffsetPieces {
-        let mut pieces = OffsetPieces::new();
-        self.chunks.iter_mut().for_each(|chunk| chunk.share(BATCH_HEADER_BYTES, self.at, &mut pieces));
-        pieces
-    }
-
     /// Finishes the batch and begins the next one, which has no position until [`Self::place_at`] is called.
     #[inline(always)]
     pub(crate) fn freeze(&mut self, identity: &BatchIdentity, prev: BatchLink, flags: u32) -> FrozenBatch {
@@ -634,7 +627,7 @@ mod tests {
             let limit = limit * PAGE_BYTES;
             let mut growing = growing(8192, 1, limit);
             let mut log = PartitionLog::default();
-            let (mut put_in, mut shared) = (Vec::new(), Vec::new());
+            let mut put_in = Vec::new();
             for (i, (len, way, extended)) in lens.iter().enumerate() {
                 let len = if *way < 150 { len + LARGE_PAYLOAD_BYTES } else { *len };
                 let payload: Vec<u8> = (i..i + len).map(|at| (at % 251) as u8).collect();
@@ -647,7 +640,6 @@ mod tests {
                 };
                 if fits {
                     put_in.push((header, payload));
-                    if way % 8 == 0 { shared.push((growing.bytes(), growing.share())) }
                 } else {
                     // A room of zero promises nothing, also for an empty payload.
                     prop_assert!(room < len.max(1), "room {} for {}", room, len);
@@ -657,14 +649,6 @@ mod tests {
             let frozen = growing.freeze(&identity(8192), BatchLink::default(), FLAG_OPEN);
             let all = bytes(&frozen);
             prop_assert!(all.len() <= limit);
-            for (end, pieces) in shared {
-                let mut at = BATCH_HEADER_BYTES;
-                for (start, piece) in pieces {
-                    prop_assert!(start == at && all[at..].starts_with(&piece));
-                    at += piece.len();
-                }
-                prop_assert_eq!(at, end);
-            }
             let header = BatchHeader::decode(&all).unwrap();
             prop_assert_eq!(crate::scan::scanner::check_records(&all, &header), Ok(()));
             let mut out = Vec::new();

@@ -6,7 +6,7 @@
 use crate::batch::frozen::OffsetPieces;
 use crate::batch::layout::whole_pages;
 use bytes::{Buf, Bytes};
-use tidelog_io::{AlignedBuf, LendingBuf, PIECES_MAX};
+use tidelog_io::{AlignedBuf, PIECES_MAX};
 use tidelog_types::limits::{BATCH_BYTES_MAX, LARGE_PAYLOAD_BYTES, PAGE_BYTES};
 
 const _: () = assert!(
@@ -18,7 +18,7 @@ const _: () = assert!(
 #[derive(Debug)]
 pub(super) struct Chunk {
     start: usize,
-    buffer: LendingBuf,
+    buffer: AlignedBuf,
     /// The borrowed bytes, with their offsets.
     loans: Vec<(usize, Bytes)>,
     /// The bytes of their whole pages.
@@ -26,24 +26,24 @@ pub(super) struct Chunk {
 }
 
 impl Chunk {
-    pub(super) fn new(start: usize, buffer: AlignedBuf) -> Chunk {
-        Chunk { start, buffer: LendingBuf::new(buffer), loans: Vec::new(), borrowed: 0 }
+    pub(super) const fn new(start: usize, buffer: AlignedBuf) -> Chunk {
+        Chunk { start, buffer, loans: Vec::new(), borrowed: 0 }
     }
 
     /// The offset at which the buffer is full.
     pub(super) fn end(&self) -> usize {
-        self.start + self.borrowed + self.buffer.bytes()
+        self.start + self.borrowed + self.buffer.len()
     }
 
     /// The memory of `len` bytes at `at`, which lie behind everything that is borrowed.
     #[inline]
     pub(super) fn slot(&mut self, at: usize, len: usize) -> &mut [u8] {
-        self.buffer.slot(at - self.start - self.borrowed, len)
+        &mut self.buffer[at - self.start - self.borrowed..][..len]
     }
 
     /// The first `N` bytes.
     pub(super) fn front<const N: usize>(&mut self) -> &mut [u8; N] {
-        self.buffer.slot(0, N).first_chunk_mut().expect("a chunk has a page")
+        self.buffer.first_chunk_mut().expect("a chunk has a page")
     }
 
     /// Borrows the whole pages of `bytes`, and copies the rest.
@@ -61,24 +61,6 @@ impl Chunk {
     pub(super) fn close(&mut self, at: usize) {
         assert!(at.is_multiple_of(PAGE_BYTES) && at <= self.end(), "chunks end at pages");
         self.buffer.truncate(at - self.start - self.borrowed);
-    }
-
-    /// Appends the chunk's part of `from .. to` to `pieces`, as [`Self::freeze`] will. The range must include all that is
-    /// borrowed. Its bytes cannot be written any more.
-    pub(super) fn share(&mut self, from: usize, to: usize, pieces: &mut OffsetPieces) {
-        let mut next = from.max(self.start);
-        let mut own = self.buffer.lend(next - self.start..to.min(self.end()) - self.start - self.borrowed);
-        for (at, bytes) in &self.loans {
-            if next < *at {
-                pieces.push((next, own.split_to(at - next)));
-            }
-            own.advance(bytes.len() - whole_pages(bytes).len());
-            pieces.push((*at, bytes.clone()));
-            next = at + bytes.len();
-        }
-        if !own.is_empty() {
-            pieces.push((next, own));
-        }
     }
 
     /// The most pieces that [`Self::freeze`] adds to each list.

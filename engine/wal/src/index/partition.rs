@@ -34,7 +34,7 @@ pub(crate) struct PartitionLog {
     pub(crate) last: Position,
     /// The timestamp of the last entry, if it is known.
     pub(crate) last_time: Option<ReplicatedMs>,
-    /// Last index that is in a submitted batch, or in the cached part of the growing one.
+    /// Last index that is in a submitted batch.
     pub(crate) sequenced: Index,
     /// The highest high-water mark reported. The next field has the last one written.
     pub(crate) high_water: Index,

@@ -139,8 +139,7 @@ impl Wal {
         self.core.writes.len() < self.core.options.in_flight_max
     }
 
-    /// The partition's last index in a submitted batch, or at the last [`Self::sequence`]. Entries up to it may be sent
-    /// to peers.
+    /// The partition's last index in a submitted batch. Entries up to it may be sent to peers.
     #[inline]
     pub fn sequenced(&self, partition: PartitionId) -> Index {
         self.core.partitions.get(partition).map_or(Index::ZERO, |log| log.sequenced)

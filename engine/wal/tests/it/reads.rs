@@ -212,23 +212,3 @@ fn reads_in_flight_are_bounded() {
     assert!(matches!(rig.read(0, 9, 9, 1), Err(ReadError::NotHere { .. })));
     assert!(matches!(rig.read(0, 0, 9, 1), Err(ReadError::NotHere { .. })));
 }
-
-#[test]
-fn entries_behind_a_write_in_flight_are_served_before_their_batch_is_finished() {
-    let mut rig = Rig::opened(1, tiny());
-    rig.entry(0, b"first").unwrap();
-    assert_eq!(rig.wal().sequence(PartitionId(0)), Index(0), "no write is in flight");
-    rig.flush();
-    let mut early = Vec::new();
-    for (index, len) in [(2, 100), (3, 17_000), (4, 5000)] {
-        rig.entry(0, &vec![index as u8; len]).unwrap();
-        assert!(cached(rig.wal(), 0, index, 99, 1 << 20).is_none());
-        assert_eq!(rig.wal().sequence(PartitionId(0)), Index(index));
-        early.push(cached(rig.wal(), 0, index, 99, 1 << 20).unwrap());
-    }
-    rig.drain();
-    for run in early {
-        let late = rig.read(0, run.first.0, run.last.0, 1 << 20).unwrap();
-        assert!(run.pieces.concat() == late.pieces.concat());
-    }
-}

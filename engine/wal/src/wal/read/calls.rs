@@ -11,7 +11,7 @@ use tidelog_types::{Index, Lsn, PartitionId};
 
 impl Wal {
     /// Returns records `first ..= last` from memory, up to `bytes_max` but at least one. Returns `None` if the first is
-    /// not in the tail cache or not [sequenced](Self::sequenced).
+    /// not in the tail cache or not in a submitted batch.
     pub fn cached(
         &self,
         partition: PartitionId,

@@ -199,20 +199,6 @@ impl WalReader {
 }
 
 impl Wal {
-    /// Sequences the partition's entries in the growing batch, if that waits for an earlier write. They can then be read
-    /// and sent like those of a batch in flight. Returns [`Self::sequenced`].
-    pub fn sequence(&mut self, partition: PartitionId) -> Index {
-        let core = &mut self.core;
-        let Some(log) = core.partitions.get_mut(partition) else { return Index::ZERO };
-        if log.sequenced < log.last.index && !core.writes.is_empty() && !core.growing.is_empty() {
-            self.reader.tail.insert_part(&mut core.growing);
-            log.sequenced = log.last.index;
-            // Later entries begin a span, so that they are found without a walk over these.
-            log.close();
-        }
-        log.sequenced
-    }
-
     pub(super) fn tell(&mut self, read: ReadId, result: Result<RecordRun, ReadError>) {
         self.core.events.push(WalEvent::Read { read, result });
     }

@@ -1,9 +1,8 @@
 //! The tail cache: recent batches, whole, as they went to the disk.
 //!
 //! Batches in flight are always here, because nothing else could serve them before they are durable. Others
-//! stay until the budget is used up; the oldest goes first. The newest one may be a part of the growing batch.
+//! stay until the budget is used up; the oldest goes first.
 
-use crate::batch::builder::GrowingBatch;
 use crate::batch::frozen::{FrozenBatch, OffsetPieces};
 use crate::index::span::LookupSpan;
 use bytes::Bytes;
@@ -50,7 +49,6 @@ impl TailCache {
     /// other caches use.
     #[inline(always)]
     pub(crate) fn insert(&mut self, frozen: &mut FrozenBatch, durable: Lsn, others: usize) {
-        self.remove_part(frozen.link.lsn);
         self.held += frozen.held;
         self.batches.push_back(CachedBatch {
             lsn: frozen.link.lsn,
@@ -64,22 +62,6 @@ impl TailCache {
         {
             self.held -= oldest.held;
             self.batches.pop_front();
-        }
-    }
-
-    /// Inserts the records that the growing batch has so far. Its memory counts once it is finished.
-    pub(crate) fn insert_part(&mut self, growing: &mut GrowingBatch) {
-        let (lsn, end) = (growing.lsn, growing.lsn.plus(growing.bytes() as u64));
-        if self.batches.back().is_none_or(|newest| newest.end < end) {
-            self.remove_part(lsn);
-            self.batches.push_back(CachedBatch { lsn, end, held: 0, pieces: growing.share() });
-        }
-    }
-
-    #[inline]
-    fn remove_part(&mut self, lsn: Lsn) {
-        if self.batches.back().is_some_and(|newest| newest.lsn == lsn) {
-            self.batches.pop_back();
         }
     }
 
@@ -105,10 +87,8 @@ impl TailCache {
     ) -> Option<Option<Index>> {
         let batch = self.batch(span.lsn)?;
         let from = (span.lsn.0 - batch.lsn.0) as usize; // inside a batch
-        // A span may have grown since a part of its batch was inserted.
-        let bytes = (span.end().min(batch.end).0 - span.lsn.0) as usize;
-        let is_whole = span.pure && bytes == span.bytes as usize;
-        if is_whole && first <= span.first && span.last() <= last && into.bytes + bytes <= bytes_max {
+        let bytes = span.bytes as usize;
+        if span.pure && first <= span.first && span.last() <= last && into.bytes + bytes <= bytes_max {
             batch.slice(from, from + bytes, into);
             return Some(Some(span.last()));
         }

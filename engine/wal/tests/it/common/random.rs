@@ -62,7 +62,7 @@ impl Rig {
                 Ok(())
             }
             18 if last.index.0 > 0 => {
-                let sequenced = self.wal().sequence(PartitionId(partition)).0;
+                let sequenced = self.wal().sequenced(PartitionId(partition)).0;
                 if sequenced > 0 {
                     let first = random.between((low.max(1).min(sequenced), sequenced));
                     self.start_read(
