@@ -93,6 +93,7 @@ fn only_the_refused_appends_of_a_run_are_repeated_and_a_redirect_keeps_their_ord
     }
     let core = &cluster.clients[&CLIENT].core;
     assert_eq!((log.len(), core.in_flight(), core.has_room(1 << 30)), (599, 0, true));
+    cluster.turn(2); // it reaps the last send
     assert_eq!(cluster.nodes[&2].net.client_bytes(), 0);
 }
 

@@ -24,7 +24,7 @@ fn a_node_is_seen_through_its_admin_port_and_the_commands() {
         let has = |page: &String| page.lines().any(|line| line.starts_with(name) && line.ends_with(value));
         wait_for(name, || Some(get(&ready, "/metrics")).filter(has))
     };
-    cluster.append_all(&"a record\n".repeat(50), &[]);
+    cluster.append_all(&format!("{}\n", "r".repeat(100)).repeat(50), &[]);
     let few = scrape_with("tidelog_append_seconds_count", " 50");
     assert!(few.contains("# TYPE tidelog_requests_total counter\ntidelog_requests_total{"), "{few}");
     for name in few.lines().filter_map(|line| line.strip_prefix("# TYPE tidelog_")?.split(' ').next()) {

@@ -279,8 +279,8 @@ fn followers_let_go_of_what_retention_does_not_want() {
     for node in cluster.nodes() {
         // The exact mark varies: a follower keeps its own 64 KiB, plus the distance between two samples.
         wait_for(&format!("node {node} to let go"), || {
-            let low_water = cluster.status(node)?["partitions"][0]["low_water"].as_u64()?;
-            (low_water > 1000).then_some(())
+            let log = &cluster.status(node)?["partitions"][0];
+            (log["end"] == 2000 && log["low_water"].as_u64()? > log["last"].as_u64()? / 2 + 2).then_some(())
         });
     }
     assert_eq!(cluster.wait_leader(0), leader, "and nobody had to be elected for it");

@@ -93,7 +93,7 @@ fn the_write_interval_groups_small_records_and_delays_no_large_batch() {
     let paced = [("wal.write_interval", "10ms")];
     let small = Load { writers: 8, records: 400, record_bytes: 100 };
     let (plain, (writes, time)) = (cost_on_disk(1, &small, &[]), cost_on_disk(1, &small, &paced));
-    assert!(writes * 3 < plain.0 * 2, "{} and {writes} writes", plain.0);
+    assert!(writes == 50 && plain.0 > writes, "{} and {writes} writes", plain.0);
     assert!((490..520).contains(&time.as_millis()), "{time:?} for 50 batches");
     let large = Load { writers: 1, records: 20, record_bytes: 64 << 10 };
     assert!(cost_on_disk(1, &large, &paced).1 < Duration::from_millis(100));
