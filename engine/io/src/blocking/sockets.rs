@@ -98,6 +98,8 @@ pub(super) struct Conn {
     /// The last known readiness. It may be optimistic.
     writable: bool,
     readable: bool,
+    /// Whether an edge has reported the end of the stream, or an error. No further edge follows.
+    has_ended: bool,
     /// Whether the connection is in the queue of sockets to try.
     hopeful: bool,
 }
@@ -256,6 +258,7 @@ impl BlockingIo {
             receive: None,
             writable: made,
             readable: made,
+            has_ended: false,
             hopeful: false,
         };
         let id = self.conns.insert(conn).map_err(|_| misuse(operation, peer, "too many connections"))?;
@@ -297,6 +300,7 @@ impl BlockingIo {
             } else if let Some(conn) = self.conns.get_mut(data) {
                 let failed = (libc::EPOLLERR | libc::EPOLLHUP) as u32;
                 conn.writable |= events & (libc::EPOLLOUT as u32 | failed) != 0;
+                conn.has_ended |= events & (libc::EPOLLRDHUP as u32 | failed) != 0;
                 conn.readable |= events & ((libc::EPOLLIN | libc::EPOLLRDHUP) as u32 | failed) != 0;
                 self.queue_conn(data);
             }
@@ -431,6 +435,8 @@ impl Conn {
             self.readable = false;
             return None;
         }
+        // A short receive has emptied the socket, and new bytes make a new edge.
+        self.readable = self.has_ended || !result.is_ok_and(|count| (1..buffer.free()).contains(&count));
         // SAFETY: the kernel has written so many bytes into the pieces.
         Some(result.inspect(|count| unsafe { buffer.advance(*count) }))
     }
