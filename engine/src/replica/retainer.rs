@@ -36,6 +36,8 @@ use tidelog_types::{Control, EntryMeta, Index, Monotonic, NodeId, Position, Susp
 const RETAIN_EVERY: Duration = Duration::from_secs(1);
 const RETAIN_SOON: Duration = Duration::from_millis(250);
 const RETAIN_BYTES: u64 = 4 << 20;
+/// After so many bytes, the check comes as soon as possible. The WAL keeps only a few freed segments for reuse.
+const FLOOD_BYTES: u64 = 64 << 20;
 /// The interval between two rises of the low-water mark that stop short of all removable entries.
 const RAISE_EVERY: Duration = Duration::from_secs(1);
 
@@ -184,7 +186,11 @@ impl Retainer {
 
     fn retain_every(&self, view: RetentionView<'_>) -> Duration {
         let come = view.replica.log().bytes_from(self.retained.next());
-        if come >= RETAIN_BYTES { RETAIN_SOON } else { RETAIN_EVERY }
+        match come {
+            ..RETAIN_BYTES => RETAIN_EVERY,
+            RETAIN_BYTES..FLOOD_BYTES => RETAIN_SOON,
+            _ => UPKEEP_EVERY,
+        }
     }
 
     /// Returns the index to which the low-water mark is to rise now. `reader`
