@@ -2,18 +2,22 @@
 //!
 //! Handles add their requests to a buffer under a lock. The shard swaps that buffer for an empty one, so it takes the lock
 //! once for all requests that have come. Requests that are still queued when the shard ends are refused.
+//!
+//! A shard that cannot write now lets small appends gather: they wake it only in groups. It would otherwise take a turn,
+//! and contend for the lock, for every few of them.
 
 use crate::mailbox::answer::Responder;
 use crate::mailbox::life_cycle::LifeCycle;
 use crate::mailbox::metrics::SharedMetrics;
 use crate::mailbox::origin::{Origin, QueuedRequest};
 use crate::mailbox::shared_view::SharedView;
-use crate::request::{Request, RequestError, UnavailableReason};
+use crate::request::{Request, RequestError, UnavailableReason, Write};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tidelog_io::Waker;
+use tidelog_protocol::RUN_RECORD_BYTES_MAX;
 use tidelog_types::PartitionId;
 
 /// The state that the handles share with the shard.
@@ -31,6 +35,8 @@ struct Buffer {
     commands: VecDeque<QueuedRequest>,
     /// The number of commands that the shard has swapped out, and left for a later turn.
     left: usize,
+    /// The number of small appends that may gather without a wake-up.
+    may_gather: usize,
     is_closed: bool,
 }
 
@@ -47,6 +53,8 @@ pub struct Commands {
     shared: Arc<SharedQueue>,
     /// The buffer that was swapped out last.
     taken: VecDeque<QueuedRequest>,
+    /// The last value that the buffer was given.
+    may_gather: usize,
     pub(crate) life_cycle: Arc<LifeCycle>,
     /// Whether the shard runs on a thread of its own and may use worker threads.
     pub(crate) has_threads: bool,
@@ -78,6 +86,21 @@ impl Commands {
             self.shared.queued.store(0, Ordering::Relaxed);
         }
         &mut self.taken
+    }
+
+    /// Lets so many small appends gather without a wake-up. Unless it is 0, something else must cause a turn soon.
+    /// [`Self::is_due`] must follow before the shard sleeps.
+    #[inline]
+    pub(crate) fn let_gather(&mut self, appends: usize) {
+        if std::mem::replace(&mut self.may_gather, appends) != appends {
+            self.shared.lock().may_gather = appends;
+        }
+    }
+
+    /// Whether commands need a turn now, although no wake-up may come for them.
+    #[inline]
+    pub(crate) fn is_due(&self) -> bool {
+        !self.taken.is_empty() || self.len() > self.may_gather
     }
 
     /// Gives the room of the commands that were taken back to the handles.
@@ -137,7 +160,7 @@ pub(crate) fn inbox(capacity: usize, waker: Waker, life_cycle: Arc<LifeCycle>) -
 }
 
 impl Inbox {
-    /// Queues a request without waking the shard. Returns `false` if the request is already answered: a full
+    /// Queues a request without waking the shard. Returns whether the caller must wake it. A full
     /// queue answers *busy*, a stopped shard *unavailable*.
     #[inline(always)]
     pub(crate) fn hand_over(&self, request: Request, asker: Responder) -> bool {
@@ -150,9 +173,10 @@ impl Inbox {
             return false;
         }
         let partition = request.partition().unwrap_or(PartitionId::CORE);
+        let is_small = matches!(&request, Request::Write(Write::Append { batch, .. }) if batch.payload().len() <= RUN_RECORD_BYTES_MAX);
         buffer.commands.push_back(QueuedRequest::new(Origin::Local(asker), partition, request));
         self.shared.queued.store(buffer.commands.len(), Ordering::Relaxed);
-        true
+        !is_small || buffer.commands.len() > buffer.may_gather.min(self.capacity / 4)
     }
 
     /// The shard's published figures.
@@ -237,6 +261,19 @@ mod tests {
         commands.oldest().pop_front().unwrap();
         commands.free_room();
         assert_eq!((fill(), commands.len()), (1, 3));
+    }
+
+    #[test]
+    fn only_small_appends_gather_and_none_is_overlooked_when_the_shard_can_write_again() {
+        let (inbox, mut commands) = inbox(100, Waker::new(|| {}), Arc::default());
+        let wakes = |request| inbox.hand_over(request, tidelog_api::backend::channel().0);
+        let append = |bytes| Request::append(PartitionId(0), Default::default(), vec![0; bytes].into());
+        commands.let_gather(4);
+        assert!(!wakes(append(1)) && !commands.is_due());
+        commands.let_gather(0);
+        assert!(commands.is_due());
+        commands.let_gather(4);
+        assert_eq!([REQUEST, append(5000), append(1), append(1)].map(wakes), [true, true, false, true]);
     }
 
     #[test]

@@ -12,6 +12,8 @@ use tidelog_wal::CommitDelay;
 /// Clients on the network are awaited only if a batch may wait longer than this. Their round trip is hardly shorter, and
 /// their lateness would end the waiting for writers of this process.
 const ROUND_TRIP_MIN: Duration = Duration::from_micros(100);
+/// The most appends that gather. More are encoded while the disk writes, so that the next batch is ready in time.
+const GATHERED_MAX: u64 = 63;
 
 /// Counts the writers that were just answered and are expected to return.
 #[derive(Debug)]
@@ -72,6 +74,16 @@ impl BatchDelay {
             until
         });
         self.until.is_some()
+    }
+
+    /// The number of appends that may gather in the inbox. There are none if a batch could leave at once, and the last of
+    /// the writers that were just answered always wakes the shard.
+    #[inline]
+    pub(crate) fn may_gather(&self, may_submit: bool) -> usize {
+        if may_submit && self.until.is_none() {
+            return 0;
+        }
+        self.delay.away().checked_sub(1).map_or(GATHERED_MAX, |others| others.min(GATHERED_MAX)) as usize
     }
 
     /// The time at which a batch that waits must leave.

@@ -420,6 +420,9 @@ impl Shard {
         }
         self.state.wake_answered();
         self.meter.turn_ends(self.clock.now, io.moment());
+        // The end of the write or of the delay causes a turn. A stalled disk must not delay redirects.
+        let open = self.state.open().filter(|_| !self.agenda.is_marked());
+        self.inbox.let_gather(open.map_or(0, |open| open.returning.may_gather(open.wal.may_submit())));
         // A deadline in the past counts as now, so that the next turn does not appear late because of it.
         self.wanted = self.deadline().max(self.clock.now);
         Ok(Turn::Until(self.wanted))
@@ -784,7 +787,7 @@ impl Shard {
         }
         // Commands stay in the inbox at the bound of a turn, and behind a line of writes that may have moved since.
         let has_commands =
-            !self.inbox.is_empty() && !open.is_some_and(|open| open.replicas.writes.closes_inbox());
+            self.inbox.is_due() && !open.is_some_and(|open| open.replicas.writes.closes_inbox());
         if has_commands { now } else { first }
     }
 }

@@ -73,6 +73,12 @@ impl CommitDelay {
         }
     }
 
+    /// The number of writers that were answered and have not returned yet.
+    #[inline]
+    pub fn away(&self) -> u64 {
+        self.away
+    }
+
     /// Returns the time until which a batch of `bytes` that is ready now should wait, if at all.
     #[inline]
     pub fn wait(&self, now: Monotonic, bytes: usize) -> Option<Monotonic> {

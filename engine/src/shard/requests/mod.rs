@@ -34,11 +34,9 @@ impl Shard {
         if self.inbox.life_cycle.is_stopping() {
             self.stop();
         }
-        let mut left = COMMANDS_PER_TURN;
-        while left > 0
-            && !self.inbox.is_empty()
-            && !self.state.open().is_some_and(|open| open.replicas.writes.closes_inbox())
-        {
+        // Commands that come meanwhile are left, so that the shard does not contend with their senders.
+        let mut left = self.inbox.len().max(self.inbox.oldest().len()).min(COMMANDS_PER_TURN);
+        while left > 0 && !self.state.open().is_some_and(|open| open.replicas.writes.closes_inbox()) {
             let commands = self.inbox.oldest();
             if let Some(open) = self.state.open_mut().filter(|_| !self.stop.refuses_work())
                 && let collected @ 1.. = open.replicas.collect(commands, left)

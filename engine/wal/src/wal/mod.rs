@@ -134,8 +134,9 @@ impl Wal {
         }
     }
 
+    /// Whether fewer batches are in flight than allowed.
     #[inline]
-    fn may_submit(&self) -> bool {
+    pub fn may_submit(&self) -> bool {
         self.core.writes.len() < self.core.options.in_flight_max
     }
 
