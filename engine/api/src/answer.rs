@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use tidelog_protocol::{Reply, RequestError, Response};
-use tidelog_types::{Monotonic, Offset, Offsets, Position};
+use tidelog_types::{Monotonic, Offsets, Position};
 
 type RequestResult = Result<Reply, Error>;
 
@@ -120,21 +120,28 @@ impl Responder {
     pub fn finish_at(self, outcome: RequestResult, at: Monotonic) -> Option<Waker> {
         let mut waker = None;
         if self.requests == 1 {
-            self.put([outcome], at, |waiting| waker = Some(waiting));
+            let mut outcome = Some(outcome);
+            self.put(|| outcome.take().expect("there is one request"), at, |waiting| waker = Some(waiting));
         } else {
             let mut wakers = Vec::new();
-            self.put(std::iter::repeat(outcome), at, |waiting| wakers.push(waiting));
+            self.put(|| outcome.clone(), at, |waiting| wakers.push(waiting));
             wakers.into_iter().for_each(Waker::wake);
         }
         waker
     }
 
-    /// Tells merged appends of one record each that the entry at `position` has them, from the offset `first` on. The
+    /// Tells appends that the entry at `position` has their records. Merged appends have equal shares of `offsets`. The
     /// caller must wake the wakers that are added to `wakers`.
-    pub fn acknowledge_each(self, first: Offset, position: Position, wakers: &mut Vec<Waker>) {
-        let appended =
-            |offset| Ok(Reply::Appended { offsets: Offsets::new(Offset(offset), 1), position, result: None });
-        self.put((first.0..).map(appended), Monotonic(0), |waker| wakers.push(waker));
+    #[inline]
+    pub fn acknowledge_each(self, offsets: Offsets, position: Position, wakers: &mut Vec<Waker>) {
+        let each = (offsets.end.0 - offsets.start.0) / u64::from(self.requests);
+        let mut end = offsets.start;
+        let appended = || {
+            let start = end;
+            end = start.plus(each);
+            Ok(Reply::Appended { offsets: Offsets { start, end }, position, result: None })
+        };
+        self.put(appended, Monotonic(0), |waker| wakers.push(waker));
     }
 
     /// Stores an error, and wakes the waiting task.
@@ -183,16 +190,11 @@ impl Responder {
 
     /// Stores an outcome for each request. `keep` must only store the wakers.
     #[inline]
-    fn put(
-        mut self,
-        outcomes: impl IntoIterator<Item = RequestResult>,
-        at: Monotonic,
-        mut keep: impl FnMut(Waker),
-    ) {
+    fn put(mut self, mut outcome: impl FnMut() -> RequestResult, at: Monotonic, mut keep: impl FnMut(Waker)) {
         match self.to.take() {
             Some(AnswerSink::Page(page)) => {
-                for (slot, outcome) in lock(&page)[self.slots()].iter_mut().zip(outcomes) {
-                    match std::mem::replace(slot, Slot::Answered(outcome)) {
+                for slot in &mut lock(&page)[self.slots()] {
+                    match std::mem::replace(slot, Slot::Answered(outcome())) {
                         Slot::Empty => {}
                         Slot::Awaited(waker) => keep(waker),
                         Slot::Abandoned => *slot = Slot::Empty,
@@ -204,11 +206,7 @@ impl Responder {
                 let mut queue = lock(&queue);
                 if !queue.is_gone {
                     let tags = (0..self.requests).map(|n| self.first + u64::from(n));
-                    queue.answers.extend(tags.zip(outcomes).map(|(tag, outcome)| Completed {
-                        tag,
-                        outcome,
-                        at,
-                    }));
+                    queue.answers.extend(tags.map(|tag| Completed { tag, outcome: outcome(), at }));
                     queue.waiting.take().into_iter().for_each(keep);
                 }
             }
@@ -256,16 +254,22 @@ impl Answer {
         let Some(page) = &self.page else { return Poll::Pending };
         let mut slots = lock(page);
         let slot = &mut slots[self.slot];
-        let next = match slot {
-            Slot::Awaited(waker) if waker.will_wake(cx.waker()) => return Poll::Pending,
-            Slot::Answered(_) => Slot::Empty,
-            _ => Slot::Awaited(cx.waker().clone()),
-        };
-        let before = std::mem::replace(slot, next);
-        drop(slots);
-        let Slot::Answered(outcome) = before else { return Poll::Pending };
-        self.page = None;
-        Poll::Ready(outcome)
+        match slot {
+            Slot::Empty | Slot::Abandoned => *slot = Slot::Awaited(cx.waker().clone()),
+            Slot::Awaited(waker) if waker.will_wake(cx.waker()) => {}
+            Slot::Awaited(waker) => {
+                let _before = std::mem::replace(waker, cx.waker().clone());
+                drop(slots);
+            }
+            Slot::Answered(_) => {
+                if let Slot::Answered(outcome) = std::mem::take(slot) {
+                    drop(slots);
+                    self.page = None;
+                    return Poll::Ready(outcome);
+                }
+            }
+        }
+        Poll::Pending
     }
 
     fn abandon(&self, page: &Page) {
@@ -349,6 +353,7 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
     use std::task::Wake;
     use std::time::Duration;
+    use tidelog_types::Offset;
 
     fn wait(answer: Answer) -> RequestResult {
         crate::Pending::new(answer, Ok).wait()
@@ -451,7 +456,8 @@ mod tests {
             for run in runs {
                 let offset = Offset(next);
                 next += u64::from(run.requests());
-                run.acknowledge_each(offset, Position::ZERO, &mut Vec::new());
+                let offsets = Offsets::new(offset, run.requests());
+                run.acknowledge_each(offsets, Position::ZERO, &mut Vec::new());
             }
             answers.remove(0);
             let offset =

@@ -139,10 +139,10 @@ impl ApplierHost for Context<'_> {
         if self.returning.counts(&waiter.origin) {
             self.returning.answered(self.clock.now, self.wal.last_write(), waiter.origin.requests());
         }
-        if let (AwaitedEntry::Append(offsets), 2..) = (waiter.asked, waiter.origin.requests())
+        if let (AwaitedEntry::Append(offsets), None) = (waiter.asked, &result)
             && let Origin::Local(run) = waiter.origin
         {
-            return run.acknowledge_each(offsets.start, position, self.returning.wakers());
+            return run.acknowledge_each(offsets, position, self.returning.wakers());
         }
         let reply = match waiter.asked {
             AwaitedEntry::Session(session) => Reply::SessionOpened { session, position },

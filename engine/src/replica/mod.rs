@@ -576,13 +576,16 @@ impl PartitionReplica {
             self.applier.skip_to(self.replica.log().base().index);
             self.note_machine();
         }
+        let commit_applies = cx.scratch.effects.committed.is_some();
         self.settle(cx, AppendSource::None);
         while let Some(out) = self.writer.release() {
             if self.replica.release(&out.message) {
                 cx.send_asserting(&self.replica, out);
             }
         }
-        self.apply(cx);
+        if !commit_applies {
+            self.apply(cx);
+        }
     }
 
     /// Writes the steps that waited for room. Returns whether any still wait.

@@ -585,7 +585,8 @@ impl Replicas {
         });
         self.visits.begin(&self.partitions, durable);
         let mut failure = None;
-        for event in events.drain(..) {
+        events.reverse();
+        while let Some(event) = events.pop() {
             match event {
                 WalEvent::Durable { partition, ticket } => {
                     self.visits.next(&self.partitions, Some(cx.wal));

@@ -6,7 +6,7 @@
 //! `spans` has the lists for the footer.
 
 use crate::batch::chunk::Chunk;
-use crate::batch::frozen::{BatchIdentity, BatchLink, FrozenBatch, OffsetPieces};
+use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchLink, FrozenBatch, OffsetPieces};
 use crate::batch::headers::HeadersChecksum;
 use crate::batch::layout::{RecordClass, RecordShape, in_pages, measure};
 use crate::batch::spans::{BatchSpans, ENTRY_SPANS_MAX, EntrySpan, SPANS_MAX};
@@ -429,11 +429,13 @@ impl GrowingBatch {
         self.seq += 1;
         (self.limit, self.at, self.borrowed) = (0, 0, 0);
         FrozenBatch {
-            link,
-            bytes: total as u64,
-            held: std::mem::take(&mut self.held),
-            payload_bytes: std::mem::take(&mut self.payload_bytes),
-            records: std::mem::take(&mut self.records),
+            extent: BatchExtent {
+                link,
+                bytes: total as u64,
+                held: std::mem::take(&mut self.held),
+                payload_bytes: std::mem::take(&mut self.payload_bytes),
+                records: std::mem::take(&mut self.records),
+            },
             pages,
             pieces,
             tickets: std::mem::replace(&mut self.tickets, self.ticket_lists.pop().unwrap_or_default()),
@@ -572,7 +574,7 @@ mod tests {
         }
         assert!(frozen.pages.iter().all(|pages| !pages.is_empty() && whole_pages(pages) == (0..pages.len())));
         assert!(frozen.pages.concat() == all, "the disk and the readers get the same bytes");
-        assert_eq!(all.len() as u64, frozen.bytes);
+        assert_eq!(all.len() as u64, frozen.extent.bytes);
         all
     }
 
@@ -584,7 +586,7 @@ mod tests {
         let mut log = PartitionLog::default();
         assert!(put(&mut growing, &mut log, &entry(6, 1, 1, b"", false), b""));
         let before = growing.freeze(&identity(0x40_2000), BatchLink::default(), FLAG_OPEN | FLAG_DONE);
-        growing.place_at(before.end(), 1 << 20);
+        growing.place_at(before.extent.end(), 1 << 20);
         let hard_state = RecordHeader {
             cluster: 0xc1a5_7e12,
             ..RecordHeader::hard_state(PartitionId(3), Generation(2), Some(NodeId(1)))
@@ -594,7 +596,7 @@ mod tests {
         growing.begin(plan);
         growing.put_control(&hard_state);
         assert!(put(&mut growing, &mut log, &entry(7, 2, 1, b"hello", true), b"hello"));
-        let link = BatchLink { crc: 0xb0a7_0001, ..before.link };
+        let link = BatchLink { crc: 0xb0a7_0001, ..before.extent.link };
         let got = bytes(&growing.freeze(&identity(0x40_3000), link, 0));
         crate::worked::pinned(document, 0, &got);
     }
@@ -612,8 +614,8 @@ mod tests {
                 }
             }
             let frozen = growing.freeze(&identity(8192), BatchLink::default(), 0);
-            assert!(frozen.bytes as f64 <= 1.1 * 256.0 * 1024.0, "{} bytes", frozen.bytes);
-            growing.place_at(frozen.end(), 4 << 20);
+            assert!(frozen.extent.bytes as f64 <= 1.1 * 256.0 * 1024.0, "{} bytes", frozen.extent.bytes);
+            growing.place_at(frozen.extent.end(), 4 << 20);
         }
     }
 

@@ -75,8 +75,8 @@ impl Chunk {
         let mut own = self.buffer.freeze();
         // The bytes of `own` that each list has, and the offset that its first byte would have without further loans.
         let (mut written, mut read, mut start) = (0, 0, self.start);
-        for &(at, ref bytes) in &self.loans {
-            let (whole, place) = (whole_pages(bytes), at - start);
+        for (at, bytes) in self.loans {
+            let (whole, place) = (whole_pages(&bytes), at - start);
             let parts = [own.slice(written..place + whole.start), bytes.slice(whole.clone())];
             pages.extend(parts.into_iter().filter(|part| !part.is_empty()));
             if read < place {
@@ -84,7 +84,7 @@ impl Chunk {
             }
             (written, read) = (place + whole.start, place + bytes.len() - whole.len());
             start += whole.len();
-            pieces.push((at, bytes.clone()));
+            pieces.push((at, bytes));
         }
         if written < own.len() {
             pages.push(own.slice(written..));

@@ -26,24 +26,30 @@ pub(crate) struct BatchIdentity {
     pub(crate) wall: WallMs,
 }
 
-/// A finished batch, ready for the disk.
-#[derive(Debug)]
-pub(crate) struct FrozenBatch {
+/// The place and the sizes of a finished batch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BatchExtent {
     pub(crate) link: BatchLink,
     pub(crate) bytes: u64,
     /// Bytes of memory that the pieces hold.
     pub(crate) held: usize,
     pub(crate) payload_bytes: u64,
     pub(crate) records: u32,
+}
+
+impl BatchExtent {
+    pub(crate) fn end(&self) -> Lsn {
+        self.link.lsn.plus(self.bytes)
+    }
+}
+
+/// A finished batch, ready for the disk. Each list goes to another owner.
+#[derive(Debug)]
+pub(crate) struct FrozenBatch {
+    pub(crate) extent: BatchExtent,
     /// The batch in aligned pieces, for the disk.
     pub(crate) pages: Vec<Bytes>,
     /// The batch for readers. A piece ends between records, or before or after a payload.
     pub(crate) pieces: OffsetPieces,
     pub(crate) tickets: Vec<(PartitionId, Ticket)>,
-}
-
-impl FrozenBatch {
-    pub(crate) fn end(&self) -> Lsn {
-        self.link.lsn.plus(self.bytes)
-    }
 }

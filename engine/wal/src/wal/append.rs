@@ -32,6 +32,7 @@ impl Wal {
     /// # Panics
     /// If the entry does not follow the partition's last one, its generation is above that of the hard state, the
     /// ticket does not rise, or the payload's length is not that of `header`. Each would make wrong data durable.
+    #[inline]
     pub fn append_entry(&mut self, ticket: Ticket, header: RecordHeader, payload: &[u8]) -> Result<(), Busy> {
         check_payload(&header, payload)?;
         self.append_entry_as(ticket, &header, RecordShape::of(&header), |growing| {

@@ -6,7 +6,7 @@
 
 use super::Wal;
 use crate::batch::builder::RecordPlacement;
-use crate::batch::frozen::FrozenBatch;
+use crate::batch::frozen::BatchExtent;
 use crate::batch::layout::{RecordClass, RecordShape};
 use crate::batch::spans::EntrySpan;
 use crate::format::Boundary;
@@ -182,7 +182,7 @@ impl Wal {
     }
 
     /// Records that a batch of the opening is durable.
-    pub(crate) fn note_written(&mut self, frozen: &FrozenBatch) {
+    pub(crate) fn note_written(&mut self, frozen: &BatchExtent) {
         self.core.durable = frozen.end();
         self.core.durable_seq = frozen.link.seq;
     }

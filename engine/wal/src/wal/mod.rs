@@ -26,7 +26,7 @@ pub use scrub::ScrubStats;
 pub use slow::{SlowBatchStats, SlowCause};
 
 use crate::batch::builder::GrowingBatch;
-use crate::batch::frozen::{BatchLink, FrozenBatch};
+use crate::batch::frozen::{BatchExtent, BatchLink, FrozenBatch, OffsetPieces};
 use crate::batch::layout::RecordClass;
 use crate::error::WalError;
 use crate::event::{CloseOutcome, Stats, WalEvent};
@@ -470,25 +470,25 @@ impl Wal {
     }
 
     /// Finishes the growing batch of an opening; returns it with its write.
-    pub(crate) fn freeze(&mut self, flags: u32) -> (FrozenBatch, Op) {
-        let mut frozen = self.core.freeze(self.checkpoints.named(), flags);
-        let op = self.register(&mut frozen);
-        (frozen, op)
+    pub(crate) fn freeze(&mut self, flags: u32) -> (BatchExtent, Op) {
+        let frozen = self.core.freeze(self.checkpoints.named(), flags);
+        (frozen.extent, self.register(&frozen.extent, frozen.pages, frozen.pieces))
     }
 
     /// Makes the batch that was just finished the WAL's last one, and returns its write.
     #[inline(always)]
-    fn register(&mut self, frozen: &mut FrozenBatch) -> Op {
+    fn register(&mut self, frozen: &BatchExtent, pages: Vec<bytes::Bytes>, pieces: OffsetPieces) -> Op {
         self.checkpoints.note_named(self.checkpoints.named(), frozen.link, &self.core.active);
-        self.reader.keep(frozen, self.core.durable, self.core.clock.now);
-        self.core.advance(frozen)
+        self.reader.keep(frozen, pieces, self.core.durable, self.core.clock.now);
+        self.core.advance(frozen, pages)
     }
 
     fn submit(&mut self, io: &mut dyn Io, flags: u32) {
-        let frozen = &mut self.core.freeze(self.checkpoints.named(), flags);
-        let op = self.register(frozen);
-        let (seq, bytes, now) = (frozen.link.seq, frozen.bytes, self.core.clock.now);
-        if self.core.writes.submitted(frozen, now) {
+        let FrozenBatch { extent, pages, pieces, tickets } =
+            self.core.freeze(self.checkpoints.named(), flags);
+        let op = self.register(&extent, pages, pieces);
+        let (seq, bytes, now) = (extent.link.seq, extent.bytes, self.core.clock.now);
+        if self.core.writes.submitted(&extent, tickets, now) {
             self.compaction.note_traffic(bytes, now);
         }
         self.proven = flags & FLAG_MARKER != 0;

@@ -11,7 +11,7 @@ use super::slow::SlowBatches;
 use super::space::SpaceLevel;
 use super::writes::BatchWrites;
 use crate::batch::builder::{GrowingBatch, RecordPlacement};
-use crate::batch::frozen::{BatchIdentity, BatchLink, FrozenBatch};
+use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchLink, FrozenBatch};
 use crate::batch::layout::{RecordClass, RecordShape};
 use crate::batch::spans::EntrySpan;
 use crate::error::{Busy, BusyWhy};
@@ -326,7 +326,7 @@ impl WalCore {
 
     /// Moves the WAL's end behind the batch that was just finished, and returns its write.
     #[inline(always)]
-    pub(super) fn advance(&mut self, frozen: &mut FrozenBatch) -> Op {
+    pub(super) fn advance(&mut self, frozen: &BatchExtent, pages: Vec<Bytes>) -> Op {
         self.turns.begun(false);
         self.link = frozen.link;
         self.rest.note_batch(frozen.end());
@@ -338,7 +338,7 @@ impl WalCore {
         let op = Op::WriteDurable {
             file: self.active.file,
             offset: frozen.link.lsn.0 - self.active.base().0,
-            data: std::mem::take(&mut frozen.pages),
+            data: pages,
         };
         self.retarget();
         op

@@ -1,6 +1,6 @@
 //! The batch writes in flight. They may complete in any order, but count as durable in the order of their numbers.
 
-use crate::batch::frozen::FrozenBatch;
+use crate::batch::frozen::BatchExtent;
 use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_types::{Lsn, Monotonic, PartitionId, Ticket};
@@ -59,13 +59,18 @@ impl BatchWrites {
 
     /// Registers a submitted batch. Returns whether it carries a ticket.
     #[inline(always)]
-    pub(super) fn submitted(&mut self, frozen: &mut FrozenBatch, now: Monotonic) -> bool {
-        let awaited = !frozen.tickets.is_empty();
+    pub(super) fn submitted(
+        &mut self,
+        frozen: &BatchExtent,
+        tickets: Vec<(PartitionId, Ticket)>,
+        now: Monotonic,
+    ) -> bool {
+        let awaited = !tickets.is_empty();
         self.in_flight.push_back(BatchWrite {
             seq: frozen.link.seq,
             lsn: frozen.link.lsn,
             end: frozen.end(),
-            tickets: std::mem::take(&mut frozen.tickets),
+            tickets,
             submitted: now,
             begun: self.growing_since.take().unwrap_or(now),
             done: false,

@@ -11,7 +11,7 @@
 //! The index is consulted again between two steps, because entries may have been truncated or moved. The WAL's own
 //! reads (for compaction, the scrubber or a damaged summary) take the same steps; [`ReadPurpose`] says who gets the result.
 
-use crate::batch::frozen::FrozenBatch;
+use crate::batch::frozen::{BatchExtent, OffsetPieces};
 use crate::error::ReadError;
 use crate::event::WalEvent;
 use crate::event::{ReadId, RecordRun};
@@ -91,9 +91,9 @@ impl WalReader {
 
     /// Caches the pieces of a finished batch. Batches that end at or before `durable` may be evicted for it.
     #[inline(always)]
-    pub(crate) fn keep(&mut self, frozen: &mut FrozenBatch, durable: Lsn, now: Monotonic) {
+    pub(crate) fn keep(&mut self, frozen: &BatchExtent, pieces: OffsetPieces, durable: Lsn, now: Monotonic) {
         self.extents.evict_if_idle(now);
-        self.tail.insert(frozen, durable, self.extents.held());
+        self.tail.insert(frozen, pieces, durable, self.extents.held());
     }
 
     /// Drops the cached summary blocks of the reclaimed segment at `base .. end`.

@@ -3,7 +3,7 @@
 //! Batches in flight are always here, because nothing else could serve them before they are durable. Others
 //! stay until the budget is used up; the oldest goes first.
 
-use crate::batch::frozen::{FrozenBatch, OffsetPieces};
+use crate::batch::frozen::{BatchExtent, OffsetPieces};
 use crate::index::span::LookupSpan;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -48,13 +48,13 @@ impl TailCache {
     /// Inserts a batch. Batches that end at or before `durable` may be evicted. `others` is the part of the budget that
     /// other caches use.
     #[inline(always)]
-    pub(crate) fn insert(&mut self, frozen: &mut FrozenBatch, durable: Lsn, others: usize) {
+    pub(crate) fn insert(&mut self, frozen: &BatchExtent, pieces: OffsetPieces, durable: Lsn, others: usize) {
         self.held += frozen.held;
         self.batches.push_back(CachedBatch {
             lsn: frozen.link.lsn,
             end: frozen.end(),
             held: frozen.held,
-            pieces: std::mem::take(&mut frozen.pieces),
+            pieces,
         });
         while self.held + others > self.held_max
             && let Some(oldest) = self.batches.front()
