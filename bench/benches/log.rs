@@ -74,7 +74,7 @@ impl Log {
             ..RecordHeader::new(RecordKind::Data, PARTITION)
         };
         self.wal
-            .append_entry(Ticket(self.ticket), header, payload)
+            .append_entry(Ticket(self.ticket), &header, payload)
             .expect("a settled WAL has room for a batch");
     }
 

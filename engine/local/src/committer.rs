@@ -294,6 +294,6 @@ impl Tickets {
             payload_crc,
             ..RecordHeader::new(kind, partition)
         };
-        wal.append_entry(self.next(), header, payload)
+        wal.append_entry(self.next(), &header, payload)
     }
 }

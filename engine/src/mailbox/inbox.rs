@@ -26,6 +26,10 @@ struct SharedQueue {
     buffer: Mutex<Buffer>,
     /// The length of the buffer. It is written under the lock.
     queued: AtomicUsize,
+    /// The number of commands that the shard has swapped out, and left for a later turn. It rises under the lock.
+    left: AtomicUsize,
+    /// The number of small appends that may gather without a wake-up. It is read under the lock.
+    may_gather: AtomicUsize,
     /// Whether a caller has dropped a read since the shard last looked.
     has_dropped: AtomicBool,
 }
@@ -33,10 +37,6 @@ struct SharedQueue {
 #[derive(Debug, Default)]
 struct Buffer {
     commands: VecDeque<QueuedRequest>,
-    /// The number of commands that the shard has swapped out, and left for a later turn.
-    left: usize,
-    /// The number of small appends that may gather without a wake-up.
-    may_gather: usize,
     is_closed: bool,
 }
 
@@ -53,7 +53,7 @@ pub struct Commands {
     shared: Arc<SharedQueue>,
     /// The buffer that was swapped out last.
     taken: VecDeque<QueuedRequest>,
-    /// The last value that the buffer was given.
+    /// The last value that the handles were given.
     may_gather: usize,
     pub(crate) life_cycle: Arc<LifeCycle>,
     /// Whether the shard runs on a thread of its own and may use worker threads.
@@ -82,7 +82,7 @@ impl Commands {
         if self.taken.is_empty() && !self.is_empty() {
             let mut buffer = self.shared.lock();
             std::mem::swap(&mut self.taken, &mut buffer.commands);
-            buffer.left = self.taken.len();
+            self.shared.left.store(self.taken.len(), Ordering::Relaxed);
             self.shared.queued.store(0, Ordering::Relaxed);
         }
         &mut self.taken
@@ -92,8 +92,11 @@ impl Commands {
     /// [`Self::is_due`] must follow before the shard sleeps.
     #[inline]
     pub(crate) fn let_gather(&mut self, appends: usize) {
-        if std::mem::replace(&mut self.may_gather, appends) != appends {
-            self.shared.lock().may_gather = appends;
+        if appends != self.may_gather {
+            // With the lock, a handle either sees the lower limit, or has already counted its append.
+            let _lock = (appends < self.may_gather).then(|| self.shared.lock());
+            self.shared.may_gather.store(appends, Ordering::Relaxed);
+            self.may_gather = appends;
         }
     }
 
@@ -105,7 +108,7 @@ impl Commands {
 
     /// Gives the room of the commands that were taken back to the handles.
     pub(crate) fn free_room(&self) {
-        self.shared.lock().left = self.taken.len();
+        self.shared.left.store(self.taken.len(), Ordering::Relaxed);
     }
 
     #[inline]
@@ -166,7 +169,7 @@ impl Inbox {
     pub(crate) fn hand_over(&self, request: Request, asker: Responder) -> bool {
         let mut buffer = self.shared.lock();
         let is_closed = buffer.is_closed;
-        if is_closed || buffer.commands.len() + buffer.left >= self.capacity {
+        if is_closed || buffer.commands.len() + self.shared.left.load(Ordering::Relaxed) >= self.capacity {
             drop(buffer);
             // This is the requester's own thread, but the answer may also be awaited elsewhere.
             asker.fail(if is_closed { self.ended() } else { RequestError::busy(RETRY_AFTER) });
@@ -176,7 +179,8 @@ impl Inbox {
         let is_small = matches!(&request, Request::Write(Write::Append { batch, .. }) if batch.payload().len() <= RUN_RECORD_BYTES_MAX);
         buffer.commands.push_back(QueuedRequest::new(Origin::Local(asker), partition, request));
         self.shared.queued.store(buffer.commands.len(), Ordering::Relaxed);
-        !is_small || buffer.commands.len() > buffer.may_gather.min(self.capacity / 4)
+        !is_small
+            || buffer.commands.len() > self.shared.may_gather.load(Ordering::Relaxed).min(self.capacity / 4)
     }
 
     /// The shard's published figures.

@@ -145,8 +145,8 @@ impl LogWriter {
             ..RecordHeader::of_meta(meta, id, cx.cluster)
         };
         let mut append = || match in_place {
-            true => cx.wal.append_entry_in_place(ticket, header, payload),
-            false => cx.wal.append_entry(ticket, header, payload),
+            true => cx.wal.append_entry_in_place(ticket, &header, payload),
+            false => cx.wal.append_entry(ticket, &header, payload),
         };
         if self.is_blocked() || append().is_err() {
             self.wait_for_room(cx, id, ticket, DurableStep::Entry { header, payload: payload.clone() });
@@ -283,7 +283,7 @@ impl DurableStep {
             DurableStep::Base { start, keeps, snapshot, base } => {
                 wal.append_base(ticket, partition, *start, *keeps, *snapshot, base)
             }
-            DurableStep::Entry { header, payload } => wal.append_entry(ticket, *header, payload),
+            DurableStep::Entry { header, payload } => wal.append_entry(ticket, header, payload),
             DurableStep::Records { records, metas } => wal.append_records(ticket, partition, records, metas),
             DurableStep::Moved { records, metas } => wal.append_repair(ticket, partition, records, metas),
         };

@@ -104,7 +104,10 @@ impl BatchDelay {
     /// Runs the deferred wake-ups.
     pub(crate) fn wake(&mut self) {
         if !self.wakers.is_empty() {
-            self.wakers.drain(..).for_each(Waker::wake);
+            self.wakers.reverse();
+            while let Some(waker) = self.wakers.pop() {
+                waker.wake();
+            }
         }
     }
 }

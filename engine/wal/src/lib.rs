@@ -105,7 +105,7 @@
 //!     payload_crc: crc32c::crc32c(b"hello"),
 //!     ..RecordHeader::new(RecordKind::Data, partition)
 //! };
-//! wal.append_entry(Ticket(2), header, b"hello")?;
+//! wal.append_entry(Ticket(2), &header, b"hello")?;
 //! wal.flush(&mut io);
 //!
 //! let (mut completions, mut events) = (Vec::new(), Vec::new());

@@ -78,7 +78,7 @@ impl Writing {
             ..RecordHeader::new(RecordKind::Data, PartitionId(partition))
         };
         self.last[at] += 1;
-        self.wal.append_entry(ticket, header, payload).expect("room");
+        self.wal.append_entry(ticket, &header, payload).expect("room");
     }
 
     /// Closes the WAL as a clean stop does. Hints are written, and a sync marker proves the last batch.

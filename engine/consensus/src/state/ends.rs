@@ -36,7 +36,11 @@ impl OffsetSpan {
     /// Returns the end of the entry `index`, or of the span's last entry if `index` is later.
     #[inline]
     fn end_up_to(&self, index: Index) -> Offset {
-        let entries = self.entries.min(index.0 - self.after.0);
+        self.end_after(self.entries.min(index.0 - self.after.0))
+    }
+
+    #[inline]
+    fn end_after(&self, entries: u64) -> Offset {
         self.end.plus(entries.saturating_mul(self.count.into()))
     }
 }
@@ -60,22 +64,21 @@ impl EndOffsets {
         }
     }
 
-    #[inline]
+    #[inline(never)]
     fn span_at(&self, index: Index) -> Option<&OffsetSpan> {
-        let newest = self.spans.back().filter(|newest| newest.after <= index);
-        newest.or_else(|| self.search(index))
-    }
-
-    #[cold]
-    fn search(&self, index: Index) -> Option<&OffsetSpan> {
         self.spans.get(self.spans_to(index).checked_sub(1)?)
     }
 
     /// Returns the last entry up to `index` whose end is known, and that end.
     #[inline(always)]
     pub(crate) fn known_up_to(&self, index: Index) -> (Index, Offset) {
-        self.span_at(index)
-            .map_or((Index::ZERO, Offset::ZERO), |span| (span.last().min(index), span.end_up_to(index)))
+        match self.spans.back() {
+            // Each append asks for the log's end.
+            Some(newest) if newest.last() == index => (index, newest.end_after(newest.entries)),
+            _ => self
+                .span_at(index)
+                .map_or((Index::ZERO, Offset::ZERO), |span| (span.last().min(index), span.end_up_to(index))),
+        }
     }
 
     /// Returns the end of the entry `index`, if it is known.

@@ -32,12 +32,14 @@ impl Wal {
     /// # Panics
     /// If the entry does not follow the partition's last one, its generation is above that of the hard state, the
     /// ticket does not rise, or the payload's length is not that of `header`. Each would make wrong data durable.
-    #[inline]
-    pub fn append_entry(&mut self, ticket: Ticket, header: RecordHeader, payload: &[u8]) -> Result<(), Busy> {
-        check_payload(&header, payload)?;
-        self.append_entry_as(ticket, &header, RecordShape::of(&header), |growing| {
-            growing.put(&header, payload)
-        })
+    pub fn append_entry(
+        &mut self,
+        ticket: Ticket,
+        header: &RecordHeader,
+        payload: &[u8],
+    ) -> Result<(), Busy> {
+        check_payload(header, payload)?;
+        self.append_entry_as(ticket, header, RecordShape::of(header), |growing| growing.put(header, payload))
     }
 
     /// Like [`Self::append_entry`], but a payload of at least [`LARGE_PAYLOAD_BYTES`] that begins on a page is borrowed.
@@ -52,15 +54,15 @@ impl Wal {
     pub fn append_entry_in_place(
         &mut self,
         ticket: Ticket,
-        header: RecordHeader,
+        header: &RecordHeader,
         payload: &Bytes,
     ) -> Result<(), Busy> {
         if payload.len() < LARGE_PAYLOAD_BYTES || whole_pages(payload).start > 0 {
             return self.append_entry(ticket, header, payload);
         }
-        let shape = RecordShape { borrowed: whole_pages(payload).len(), ..RecordShape::of(&header) };
-        check_payload(&header, payload)?;
-        self.append_entry_as(ticket, &header, shape, |growing| growing.put_borrowing(&header, payload, shape))
+        let shape = RecordShape { borrowed: whole_pages(payload).len(), ..RecordShape::of(header) };
+        check_payload(header, payload)?;
+        self.append_entry_as(ticket, header, shape, |growing| growing.put_borrowing(header, payload, shape))
     }
 
     /// Like [`Self::append_entry`], but the payload is the framed batch of `records`. The WAL computes its checksum.

@@ -211,7 +211,7 @@ impl WalCore {
     }
 
     /// The guaranteed room for a class of records, even while entries are refused for a full disk.
-    #[inline]
+    #[inline(always)]
     pub(super) fn room_of(&self, class: RecordClass) -> usize {
         if self.failed {
             return 0;

@@ -74,7 +74,7 @@ impl Bare {
                 ..RecordHeader::new(RecordKind::Data, id)
             };
             self.ticket += 1;
-            while self.wal.append_entry(Ticket(self.ticket), header, &Self::PAYLOAD).is_err() {
+            while self.wal.append_entry(Ticket(self.ticket), &header, &Self::PAYLOAD).is_err() {
                 self.turn();
             }
         }

@@ -53,7 +53,7 @@ fn write_and_read_back(kind: BackEnd, allocate_from: u64) {
                 payload_crc: crc32c::crc32c(&payload),
                 ..RecordHeader::new(RecordKind::Data, PARTITION)
             };
-            if wal.append_entry(Ticket(told + 2), header, &payload).is_err() {
+            if wal.append_entry(Ticket(told + 2), &header, &payload).is_err() {
                 break;
             }
             told += 1;

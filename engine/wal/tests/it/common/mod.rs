@@ -383,8 +383,8 @@ impl Rig {
         let header = Self::header(self.part(partition).last(), partition, generation, payload);
         let ticket = self.ticket(partition);
         let result = match header.index.0 % 2 {
-            0 => self.wal().append_entry(ticket, header, payload),
-            _ => self.wal().append_entry_in_place(ticket, header, &received(payload)),
+            0 => self.wal().append_entry(ticket, &header, payload),
+            _ => self.wal().append_entry_in_place(ticket, &header, &received(payload)),
         };
         self.told(Act::Entry { partition, generation, payload: payload.to_vec() }, result)
     }
