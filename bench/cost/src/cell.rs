@@ -85,7 +85,7 @@ impl CostCase {
     pub(crate) fn warm_up(self) -> impl Iterator<Item = u64> {
         let own = match (self.writers, self.payload_bytes) {
             (0, _) => 1000, // until the last messages and writes have ended
-            (1, _) => 120,
+            (1, _) => 130,  // the cache holds 128 small batches
             (_, CostCase::SMALL) => 20,
             _ => 4,
         };
