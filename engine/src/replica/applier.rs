@@ -483,6 +483,7 @@ mod tests {
             let waiter = Waiter {
                 origin: Origin::Node,
                 asked: AwaitedEntry::Append(Default::default()),
+                requests: 1,
                 since: Monotonic(0),
             };
             applier.await_new(Position::new(Index(index), Generation(1)), waiter);

@@ -127,12 +127,14 @@ const _: () = assert!(size_of::<PartitionReplica>() <= 1280, "a part that few re
 struct Waiter {
     origin: Origin,
     asked: AwaitedEntry,
+    /// The number of appends that were merged, or came as one run of a client.
+    requests: u32,
     since: Monotonic,
 }
 
 impl waiters::Requests for Waiter {
     fn requests(&self) -> usize {
-        self.origin.requests() as usize
+        self.requests as usize
     }
 }
 

@@ -40,13 +40,17 @@ impl PartitionReplica {
         self.applier.machine().is_some() || self.replica.status().environment.is_plain
     }
 
-    /// Whether this leader may answer the appends of a client's run differently, so that it must get them one by one.
+    /// The number of appends that all get the same answer here. Beyond it, a client's run must come as single appends.
     #[inline]
-    pub(crate) fn judges_each_append(&self) -> bool {
+    pub(crate) fn appends_judged_alike(&self) -> usize {
         let settings = self.replica.log().newest_state().settings();
         let has_limit =
             settings.quota_bytes.is_some() || (settings.record_bytes_max as usize) < RUN_RECORD_BYTES_MAX;
-        (self.feeds_machine() || has_limit) && self.replica.is_leader()
+        if (self.feeds_machine() || has_limit) && self.replica.is_leader() {
+            0
+        } else {
+            self.replica.room_beside(self.applier.waiting())
+        }
     }
 
     /// Handles the first request of `line`, and with an append the run of appends that it begins. Returns the number of
@@ -182,7 +186,7 @@ impl PartitionReplica {
                 tracing::info!(partition = %self.id, entry = %position.index, voters = ?change.voters, learners = ?change.learners, "the members change");
                 self.applier.await_new(
                     position,
-                    Waiter { origin, asked: AwaitedEntry::Members, since: cx.clock.now },
+                    Waiter { origin, asked: AwaitedEntry::Members, requests: 1, since: cx.clock.now },
                 );
                 self.settle(cx, AppendSource::None);
             }

@@ -66,6 +66,7 @@ impl PartitionReplica {
             && (taken == 0 || write.partition == self.id && write.check_room(&self.writer, cx.wal).is_ok())
         {
             taken += 1;
+            let appends = if may_pack { run.count_waiting(self.applier.waiting()) } else { 0 };
             let (replica, payload) = (run.replica(), batch.payload());
             if let Some(error) = oversized(batch).or_else(|| self.applier.refusal(self.id, replica)) {
                 cx.respond(rest[0].take_origin(), Err(error));
@@ -77,12 +78,6 @@ impl PartitionReplica {
                 refusal_of_append(replica.log(), cx.granted, (by, session, fence), batch, payload_crc)
             {
                 self.refuse_with(cx, rest[0].take_origin(), error);
-                break;
-            }
-            // The limit on uncommitted entries counts each append of a packed one. A retry needs no room.
-            let appends = run.uncommitted_max().saturating_sub(self.applier.waiting());
-            if may_pack && appends == 0 && session.is_none() {
-                self.refuse(cx, rest[0].take_origin(), Refused::Busy, None);
                 break;
             }
             let limits = || PackLimits {
@@ -116,7 +111,8 @@ impl PartitionReplica {
                 }
                 Ok(Admitted::Known(receipt)) => {
                     let asked = AwaitedEntry::Append(Offsets::new(receipt.offset, receipt.count));
-                    let waiter = Waiter { origin: rest[0].take_origin(), asked, since: cx.clock.now };
+                    let waiter =
+                        Waiter { origin: rest[0].take_origin(), asked, requests: 1, since: cx.clock.now };
                     self.await_known(cx, waiter, receipt.position);
                     break;
                 }
@@ -156,7 +152,11 @@ impl PartitionReplica {
                 let position = admitted.receipt().position;
                 let asked = AwaitedEntry::Session(self.replica.session_id(position));
                 let Admitted::New(meta) = &admitted else {
-                    return self.await_known(cx, Waiter { origin, asked, since: cx.clock.now }, position);
+                    return self.await_known(
+                        cx,
+                        Waiter { origin, asked, requests: 1, since: cx.clock.now },
+                        position,
+                    );
                 };
                 self.applier.await_new(position, new_waiter(cx, origin, asked));
                 self.settle(cx, AppendSource::Proposal { meta, payload: &Bytes::new() });
@@ -578,14 +578,15 @@ fn await_entry(
     let records_each = if appends.len() == 1 { entry.batch.count } else { 1 };
     let (mut at, mut next) = (0, entry.offset);
     while let Some(first) = appends.get_mut(at) {
-        let mut origin = first.take_origin();
+        let (is_run, mut origin) = (first.request.as_run().is_some(), first.take_origin());
         at += 1;
         while appends.get_mut(at).is_some_and(|later| origin.merge(&mut later.origin)) {
             at += 1;
         }
         let offsets = Offsets::new(next, origin.requests() * records_each);
         next = offsets.end;
-        let waiter = new_waiter(cx, origin, AwaitedEntry::Append(offsets));
+        let requests = if is_run { records_each } else { origin.requests() };
+        let waiter = Waiter { requests, ..new_waiter(cx, origin, AwaitedEntry::Append(offsets)) };
         applier.await_new(entry.position, waiter);
     }
 }
@@ -596,5 +597,5 @@ fn new_waiter(cx: &mut Context<'_>, origin: Origin, asked: AwaitedEntry) -> Wait
     if cx.returning.counts(&origin) {
         cx.returning.note_arrival(cx.clock.now, origin.requests());
     }
-    Waiter { origin, asked, since: cx.clock.now }
+    Waiter { origin, asked, requests: 1, since: cx.clock.now }
 }

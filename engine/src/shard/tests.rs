@@ -45,6 +45,20 @@ fn a_run_keeps_its_order_and_a_refused_append_fails_no_neighbour() {
 }
 
 #[test]
+fn the_limit_on_packed_appends_hides_no_final_refusal() {
+    let (world, mut limited) = (World::new(1), options(keep()));
+    limited.replication.uncommitted_entries = 16;
+    let mut process = Process::open_with(&world, limited, false).unwrap().unwrap();
+    let _held = [(); 16].map(|()| process.inbox.request(append_of("a".into())));
+    let stale = Request::append(P, crate::AppendOptions::new().expect(Offset(0)), "b".into());
+    let [stale, extra] = [stale, append_of("c".into())].map(|it| process.inbox.request(it));
+    process.wait = Wait::No;
+    process.run_for(Duration::from_secs(1)).unwrap();
+    assert_eq!(stale.wait(), Err(RequestError::Mismatch { end: Offset(16) }));
+    assert!(matches!(extra.wait(), Err(RequestError::Busy { .. })));
+}
+
+#[test]
 fn plain_appends_share_an_entry_and_each_counts_against_the_limit_on_uncommitted_entries() {
     let (world, mut limited) = (World::new(1), options(keep()));
     limited.replication.uncommitted_entries = 16;

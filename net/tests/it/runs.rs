@@ -129,3 +129,22 @@ fn only_an_intact_run_within_the_limits_is_split() {
     assert_eq!(split(2, |fields| fields[4] ^= 1), Some(None), "a wrong checksum");
     assert_eq!(split(2, |fields| fields[4] += 1 << 32), Some(None), "a wrong count");
 }
+
+#[test]
+fn each_append_of_a_run_counts_against_the_limit_on_uncommitted_entries() {
+    let limit = [("replication.uncommitted_entries", "16")];
+    let mut cluster = TestCluster::with(1, 3, &limit, |_| tidelog::no_machines());
+    let log = cluster.client().partition_by_id(P);
+    cluster.run(log.append("first")).unwrap();
+    let leader = cluster.leader(P);
+    cluster.isolate(leader);
+    // The second run crosses the limit.
+    for refused in [0, 4, 10] {
+        let done = append_all(&mut cluster, &log.within(Duration::from_millis(40)), &[1; 10]);
+        assert_eq!(
+            done.iter().filter(|it| matches!(it, Err(Error::Busy { .. }))).count(),
+            refused,
+            "{done:?}"
+        );
+    }
+}

@@ -38,6 +38,8 @@ pub struct ProposalRun<'a> {
     replica: &'a mut Replica,
     clock: Clock,
     is_transferring: bool,
+    /// The appends that wait, as the caller counts them.
+    waiting: u64,
 }
 
 impl ProposalRun<'_> {
@@ -47,10 +49,12 @@ impl ProposalRun<'_> {
         self.replica
     }
 
-    /// The limit on uncommitted entries.
+    /// Counts so many waiting appends against the limit on uncommitted entries, because several may share an entry. Returns
+    /// the number of further ones that it allows.
     #[inline]
-    pub fn uncommitted_max(&self) -> usize {
-        usize::try_from(self.replica.config.uncommitted_entries_max).unwrap_or(usize::MAX)
+    pub fn count_waiting(&mut self, appends: usize) -> usize {
+        self.waiting = appends as u64;
+        self.replica.room_beside(appends)
     }
 
     /// The payload bytes with which the next entry stays below the log's quota and the limit on uncommitted bytes.
@@ -135,7 +139,10 @@ impl ProposalRun<'_> {
         if self.is_transferring {
             return Err(Refused::Transferring);
         }
-        if self.replica.is_full(entry.record_bytes) && !self.replica.has_spare_room(&entry.control) {
+        let is_full = self.waiting >= self.replica.config.uncommitted_entries_max.max(1);
+        if (is_full || self.replica.is_full(entry.record_bytes))
+            && !self.replica.has_spare_room(&entry.control)
+        {
             return Err(Refused::Busy);
         }
         Ok(())
@@ -182,7 +189,18 @@ impl Replica {
             return Err(self.not_leading());
         }
         self.end_late_transfer(clock, effects);
-        Ok(ProposalRun { is_transferring: self.is_in_final_transfer_stage(), replica: self, clock })
+        Ok(ProposalRun {
+            is_transferring: self.is_in_final_transfer_stage(),
+            waiting: 0,
+            replica: self,
+            clock,
+        })
+    }
+
+    /// The number of appends that the limit on uncommitted entries allows beside so many waiting ones.
+    #[inline]
+    pub fn room_beside(&self, waiting: usize) -> usize {
+        usize::try_from(self.config.uncommitted_entries_max).unwrap_or(usize::MAX).saturating_sub(waiting)
     }
 
     /// Returns the receipt of a request that is in the log already, or `None` if it is the next one of its session.

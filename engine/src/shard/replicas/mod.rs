@@ -315,7 +315,7 @@ impl Replicas {
                 self.writes.await_settings(cx.clock.now, |origin, error| cx.respond(origin, Err(error)));
                 continue;
             }
-            if p.judges_each_append() {
+            if self.writes.first_run_exceeds(p.appends_judged_alike()) {
                 self.writes.split_client_runs();
             }
             self.writes.pass_run(|line| p.request(cx, line));

@@ -160,6 +160,16 @@ impl WriteQueue {
         }
     }
 
+    /// Whether the first run has more writes than `most`. Each append of a client's run counts.
+    #[inline]
+    pub(in crate::shard) fn first_run_exceeds(&self, most: usize) -> bool {
+        let count = || {
+            let run = self.line.iter().take_while(|write| write.partition == self.line[0].partition);
+            run.map(|write| write.request.as_run().map_or(1, |run| run.head().count as usize)).sum::<usize>()
+        };
+        self.line.len() > most / tidelog_protocol::RUN_APPENDS_MAX && (most == 0 || count() > most)
+    }
+
     /// Replaces each client's run within the first run of the line by its appends.
     #[inline(never)]
     pub(in crate::shard) fn split_client_runs(&mut self) {
