@@ -539,3 +539,19 @@ fn a_client_sends_nothing_to_another_cluster_that_is_formed_at_its_addresses() {
         assert_eq!(error.is_some_and(|error| error.contains("another cluster")), is_other);
     }
 }
+
+#[test]
+fn a_slow_request_does_not_hold_a_run_back() {
+    let mut cluster = Cluster::new(1);
+    cluster.limits.requests_in_flight_max = 64;
+    let mut cluster = cluster.with_nodes(hello);
+    cluster.elect(1, [2, 3]);
+    cluster.plain_client(CLIENT);
+    call(&mut cluster, CLIENT, plain(0), SECOND).unwrap();
+    cluster.node(1).reads_hang = true;
+    cluster.ask(CLIENT, 999, ClientRequest::read(P, .., Level::Local));
+    let client = cluster.clients.get_mut(&CLIENT).unwrap();
+    (1..=64).for_each(|n| assert!(client.submit(plain(n), n)));
+    cluster.turn(CLIENT);
+    all_done(&mut cluster, 65, 100 * MS);
+}

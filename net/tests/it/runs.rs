@@ -148,3 +148,40 @@ fn each_append_of_a_run_counts_against_the_limit_on_uncommitted_entries() {
         );
     }
 }
+
+#[test]
+fn a_run_at_the_wrong_shard_is_forwarded_in_its_order() {
+    let nodes = crate::nodes::Nodes::start_with(&[2], |config| {
+        (config.node.shards, config.cluster.partitions) = (2, 2)
+    });
+    let client = nodes.client();
+    let log = client.partition_by_id(tidelog::PartitionId(1)).within(crate::waiting::LONG);
+    log.append("first").wait().unwrap();
+    let wrong = log.at(tidelog_client::Target::Address(nodes.addresses(1)[0].clone()));
+    // Shard 0 redirects for a while, and then forwards.
+    let first = crate::waiting::wait_for("forwarding", || wrong.append("x").wait().ok()).offsets.end.0;
+    let (mut queue, mut done) = (client.request_queue(16), Vec::new());
+    (0..16).for_each(|n| queue.append(&wrong, n, vec![7; n as usize]).unwrap());
+    while done.len() < 16 {
+        queue.wait(None, &mut done);
+    }
+    assert!(
+        done.into_iter().all(|it| it.outcome.unwrap().offsets == Offsets::new(Offset(first + it.tag), 1))
+    );
+    assert!(log.read(Offset(first)..).wait().unwrap().iter().map(|it| it.payload.len()).eq(0..16));
+    nodes.close();
+}
+
+#[test]
+fn runs_wait_at_the_limit_of_their_connection_and_keep_their_order() {
+    // With a quota, each append has its own answer.
+    for options in [LogOptions::until_trimmed(), LogOptions::until_trimmed().quota(1 << 30)] {
+        let mut cluster =
+            TestCluster::with(1, 1, &[("limits.requests_in_flight", "20")], |_| tidelog::no_machines());
+        let log = cluster.run(cluster.client().cluster().create_log("runs", options)).unwrap().partition(0);
+        let lengths = Vec::from_iter([5000].into_iter().chain(0..100));
+        let done = Vec::from_iter(append_all(&mut cluster, &log, &lengths).into_iter().map(Result::unwrap));
+        assert!(done.iter().map(|it| it.offsets.start.0).eq(0..101));
+        assert_eq!(lengths_in(&mut cluster, &log), lengths);
+    }
+}

@@ -164,7 +164,8 @@ impl ClientCore {
         let spare = u32::from(link.lane >= self.options.connections_per_node.max(1));
         link.in_flight_max =
             usize::try_from(hello.in_flight_max.saturating_sub(spare)).unwrap_or(usize::MAX).max(1);
-        self.run_appends_max = link.in_flight_max.min(RUN_APPENDS_MAX);
+        // A run waits until all of it fits, so it must not need the places of slow requests.
+        self.run_appends_max = link.in_flight_max.div_ceil(8).min(RUN_APPENDS_MAX);
         let address = link.address;
         self.sites.entry(address).or_default().denies = false;
         // The reconnect back-off keeps growing for a node without a cluster.
