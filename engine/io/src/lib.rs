@@ -37,6 +37,7 @@ mod directory;
 #[cfg(feature = "testing")]
 mod file_calls;
 mod foreground;
+mod fork;
 mod guest;
 mod host;
 mod lock;
@@ -67,6 +68,7 @@ pub use cores::{cores, pin_to_core, unpin};
 #[cfg(feature = "testing")]
 pub use file_calls::{FileCall, watch_file_calls};
 pub use foreground::{Foreground, OpHandle};
+pub use fork::ProcessMark;
 pub use guest::{Guest, GuestHandle, Next, wait_readable};
 pub use host::{Device, DeviceCounters, DeviceKind, Machine, Mount, Storage};
 pub use lock::{DirectoryLock, LockError, check_unlocked, lock_directory, may_change, may_lock_directory};

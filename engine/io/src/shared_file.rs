@@ -1,5 +1,6 @@
 //! Blocking writes, also by threads that do not own the file's back-end.
 
+use crate::ProcessMark;
 use crate::alignment::check_write;
 use crate::sys::{self, Errno, check, file_error, uninterrupted};
 use crate::{IoError, SyncMode};
@@ -7,18 +8,6 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU64, Ordering};
-
-/// It is higher in a forked child than in its parent. Unlike the process id, it is read without a system call.
-static FORKS: AtomicU64 = AtomicU64::new(0);
-static COUNTS_FORKS: LazyLock<bool> = LazyLock::new(|| {
-    extern "C" fn count() {
-        FORKS.fetch_add(1, Ordering::Relaxed);
-    }
-    // SAFETY: no memory is passed, and the handler only changes an atomic, which a forked child may do.
-    unsafe { libc::pthread_atfork(None, None, Some(count)) == 0 }
-});
 
 /// A descriptor of its own for an open file, with which any thread may write. [`crate::Io::share`] returns it.
 #[derive(Debug)]
@@ -26,19 +15,19 @@ pub struct SharedFile {
     fd: OwnedFd,
     path: PathBuf,
     sync: SyncMode,
-    forks: u64,
+    opener: ProcessMark,
 }
 
 impl SharedFile {
     pub(crate) fn new(fd: &OwnedFd, path: &Path, sync: SyncMode) -> Option<SharedFile> {
-        let forks = COUNTS_FORKS.then(|| FORKS.load(Ordering::Relaxed))?;
-        Some(SharedFile { fd: fd.try_clone().ok()?, path: path.to_path_buf(), sync, forks })
+        let opener = ProcessMark::current()?;
+        Some(SharedFile { fd: fd.try_clone().ok()?, path: path.to_path_buf(), sync, opener })
     }
 
     /// Whether this process is a forked child of the one that has opened the file.
     #[inline]
     pub fn is_inherited(&self) -> bool {
-        self.forks != FORKS.load(Ordering::Relaxed)
+        self.opener.is_inherited()
     }
 
     /// Does [`crate::Op::WriteDurable`] on the calling thread, with the back-end's method.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tidelog_api::backend::{Turns, offer_turns, on_shard_thread};
 use tidelog_io::blocking::Standby;
-use tidelog_io::{BackEndError, BlockingIo, Io, Wait, Waker};
+use tidelog_io::{BackEndError, BlockingIo, Io, ProcessMark, Wait, Waker};
 use tidelog_types::Monotonic;
 
 /// The worker and its back-end. Only the client's thread keeps them alive.
@@ -20,6 +20,7 @@ pub(crate) struct SharedTurns {
     waker: Waker,
     /// How often handles have asked for a send since the client was last idle.
     calls: Arc<AtomicUsize>,
+    owner: Option<ProcessMark>,
 }
 
 struct TurnState {
@@ -36,7 +37,13 @@ impl SharedTurns {
     pub(crate) fn new(io: BlockingIo, worker: Worker) -> Result<Arc<SharedTurns>, BackEndError> {
         let (standby, waker) = (Standby::new(&io)?, io.waker());
         let state = Mutex::new(TurnState { io, worker, standby_until: None, was_alone: false });
-        Ok(Arc::new(SharedTurns { state, standby, waker, calls: Arc::default() }))
+        Ok(Arc::new(SharedTurns {
+            state,
+            standby,
+            waker,
+            calls: Arc::default(),
+            owner: ProcessMark::current(),
+        }))
     }
 
     /// Returns the waker with which handles have their requests sent.
@@ -52,9 +59,14 @@ impl SharedTurns {
         })
     }
 
+    /// A forked child gets no turn. It would use its parent's connections, and take the parent's answers for its own.
+    fn lock_for_caller(&self) -> Option<MutexGuard<'_, TurnState>> {
+        self.owner.filter(|owner| !owner.is_inherited()).and_then(|_| self.state.try_lock().ok())
+    }
+
     /// Sends the queued requests without a wait. It wakes no task, because the caller may hold any lock.
     fn try_send(&self) -> bool {
-        let Some(state) = self.state.try_lock().ok().filter(|state| state.was_alone) else { return false };
+        let Some(state) = self.lock_for_caller().filter(|state| state.was_alone) else { return false };
         let mut hold = Hold::new(self, state);
         let TurnState { io, worker, .. } = &mut *hold.state;
         worker.turn(io, Wait::No);
@@ -86,7 +98,7 @@ impl Turns for SharedTurns {
     }
 
     fn run(&self, deadline: Option<Monotonic>, is_over: &AtomicBool) {
-        let Ok(state) = self.state.try_lock() else { return };
+        let Some(state) = self.lock_for_caller() else { return };
         let mut hold = Hold::new(self, state);
         hold.mute();
         let TurnState { io, worker, .. } = &mut *hold.state;
