@@ -209,6 +209,9 @@ impl Applied {
 }
 
 /// A committed entry: the records of one append.
+///
+/// An entry from the time before its leader knew of the state machine may hold several appends of one record each. So a
+/// state machine must apply every record.
 #[derive(Clone, Copy, Debug)]
 pub struct Entry<'a> {
     /// The index of the entry. Entries without records leave gaps.

@@ -1,4 +1,4 @@
-//! SQLite as a state machine on disk. Each entry of the log is one SQL statement.
+//! SQLite as a state machine on disk. Each record of the log is one SQL statement.
 
 use rusqlite::hooks::{AuthContext, Authorization};
 use rusqlite::{Connection, Error, ErrorCode, OpenFlags, OptionalExtension, types::Value};
@@ -111,15 +111,16 @@ impl StateMachine for Database {
         let mut skipped = Vec::new();
         'again: loop {
             let transaction = self.db().unchecked_transaction().map_err(fatal)?;
-            for entry in batch.iter().filter(|entry| !skipped.contains(&entry.index)) {
-                match self.run(entry.records().next().unwrap_or_default(), true) {
+            let statements = batch.iter().flat_map(|entry| entry.records().map(move |sql| (entry, sql)));
+            for (at, (entry, sql)) in statements.enumerate().filter(|(at, _)| !skipped.contains(at)) {
+                match self.run(sql, true) {
                     Ok(changes) => results.set(entry, format!("OK {changes}")),
                     Err(error) if failure(&error).is_some() => return Err(fatal(error)),
                     Err(error) => results.set(entry, format!("ERROR {error}")),
                 }
                 // A conflict with `OR ROLLBACK` has also undone the earlier statements.
                 if transaction.is_autocommit() {
-                    skipped.push(entry.index);
+                    skipped.push(at);
                     continue 'again;
                 }
             }
