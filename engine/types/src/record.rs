@@ -8,8 +8,7 @@
 //!
 //! Nothing in a record depends on its place, so the followers write the same bytes that the leader encoded. A
 //! header is valid if and only if its CRC-32C fits, its version and flags are known, and all reserved bytes
-//! are zero. The payload is valid if and only if its own CRC-32C fits, which is the one that the client
-//! computed.
+//! are zero. The payload is valid if and only if its own CRC-32C fits.
 
 use crate::checksum::CHECKSUM_NEUTRAL;
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
