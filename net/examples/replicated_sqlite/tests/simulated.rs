@@ -176,3 +176,16 @@ fn a_position_outside_the_transaction_is_found() {
 fn a_flush_that_lies_is_found() {
     is_found(Mistake::FlushLies, "`flush` must make everything durable");
 }
+
+#[test]
+fn every_record_of_an_entry_is_a_statement() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().to_path_buf();
+    let mut cluster = tidelog_testing::TestCluster::new(1, move |_| {
+        let path = path.clone();
+        Box::new(move |_| Some(Box::new(Database::new(&path))))
+    });
+    let log = cluster.client().partition_by_id(tidelog::PartitionId(0));
+    let statements = tidelog::Batch::from_iter(["CREATE TABLE t (a)", "INSERT INTO t VALUES (1), (2)"]);
+    assert_eq!(cluster.run(log.append(statements)).unwrap().result.unwrap(), "OK 2");
+}
