@@ -138,15 +138,14 @@ fn each_append_of_a_run_counts_against_the_limit_on_uncommitted_entries() {
     cluster.run(log.append("first")).unwrap();
     let leader = cluster.leader(P);
     cluster.isolate(leader);
-    // The second run crosses the limit.
-    for refused in [0, 4, 10] {
-        let done = append_all(&mut cluster, &log.within(Duration::from_millis(40)), &[1; 10]);
-        assert_eq!(
-            done.iter().filter(|it| matches!(it, Err(Error::Busy { .. }))).count(),
-            refused,
-            "{done:?}"
-        );
-    }
+    let _first_run = [(); 10].map(|()| log.append("x"));
+    cluster.run_for(Duration::from_millis(2));
+    // The second run crosses the limit, and has no time for a retry.
+    let done = append_all(&mut cluster, &log.within(Duration::from_millis(8)), &[1; 10]);
+    assert!(
+        done.iter().map(|it| matches!(it, Err(Error::Busy { .. }))).eq((0..10).map(|n| n >= 6)),
+        "{done:?}"
+    );
 }
 
 #[test]
