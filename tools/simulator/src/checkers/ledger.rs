@@ -26,7 +26,7 @@ pub(crate) struct LedgerState {
     /// The end of a sealed log.
     pub(crate) sealed: Option<u64>,
     pub(crate) deleted: bool,
-    /// The version of the settings, and their numbers: age, bytes, quota, largest record, fence required.
+    /// The version of the settings, and their numbers: age, bytes, quota, largest record, flags (bit 0: fence required).
     pub(crate) settings: Option<(u64, [u64; 5])>,
     /// The cursors that were set and not deleted.
     cursors: BTreeMap<CursorKey, LedgerCursor>,
@@ -215,9 +215,9 @@ impl Ledger {
         ensure(44, as_writer == state.writer.map(Fence::writer), || {
             format!("{} has {fence:?}, and the newest take-over has the token {:?}", here(), state.writer)
         })?;
-        if let Some((_, [_, _, _, record_bytes, needs_fence])) = state.settings {
+        if let Some((_, [_, _, _, record_bytes, flags])) = state.settings {
             let fits = pieces.iter().all(|piece| u64::from(piece.len) <= record_bytes);
-            ensure(46, fits && (needs_fence == 0 || fence.is_some()), || {
+            ensure(46, fits && (flags & 1 == 0 || fence.is_some()), || {
                 format!("{} has {fence:?} and {pieces:?}, against {:?}", here(), state.settings)
             })?;
         }
