@@ -50,7 +50,7 @@ def requests(name, log, p, lease):
         'write-resources elsewhere': [tidelog.keep(lease), tidelog.revoke(lease)],
         'read-logs append-logs own-logs observe': [operate(5), query(11, name), query(12, log), query(13, log)],
         'read-logs': [tidelog.read(p, 1), query(0, partition=p)],
-        'append-logs': [tidelog.append(p, [b'forged']), tidelog.open_session(p, 1)],
+        'append-logs': [tidelog.append(p, [b'forged']), (58, *tidelog.append(p, [b'forged'] * 2)[1:]), tidelog.open_session(p, 1)],
         'own-logs': [
             *(tidelog.append(p, [b'forged'], fence=(7, 2**63)), operate(0, 1, 0, 0), operate(1, 0), operate(2, 1, 0)),
             *(operate(3, b'cursor', 1, 0, 0), operate(4, b'cursor'), command(24, 1, name + b'2', *shape, 0), command(25, log, 0, *shape, 0)),
