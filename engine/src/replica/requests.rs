@@ -319,16 +319,14 @@ impl PartitionReplica {
     }
 
     /// Transfers the leadership if the state machine cannot serve. The next voter in the order of ids gets it, so that each
-    /// voter has a turn.
+    /// voter has a turn. No append is taken meanwhile, so a disk that has stalled earlier is no obstacle.
     pub(super) fn transfer_if_stalled(&mut self, cx: &mut Context<'_>) {
         if self.replica.is_leader() && self.applier.wants_transfer(&self.replica, cx.clock.now) {
             let own = self.replica.member().node;
-            let steady = |voter| self.replica.steady_transfer_target(cx.clock, &|node| node == voter);
-            let voters = self.replica.configuration().voters().iter().copied().filter_map(steady);
-            if let Some(to) = voters.min_by_key(|node| (*node < own, *node)) {
-                // A refused transfer is tried again.
-                _ = self.begin_transfer(cx, Some(to));
-            }
+            let mut voters = self.replica.configuration().voters().to_vec();
+            voters.sort_by_key(|node| (*node <= own, *node));
+            // If all are refused, the transfer is tried again.
+            _ = voters.into_iter().find(|to| *to != own && self.begin_transfer(cx, Some(*to)).is_ok());
         }
     }
 }

@@ -149,7 +149,7 @@ impl Journal {
         self.lock().refused.push(partition);
     }
 
-    /// Makes every later state machine stop instead of opening, or ends that.
+    /// Makes every state machine stop instead of opening or applying, or ends that.
     #[cfg(test)]
     pub(crate) fn set_stops(&self, stops: bool) {
         self.lock().stops = stops;
@@ -205,6 +205,13 @@ impl Reporter {
         Ok(())
     }
 
+    fn check_volume(&self) -> Result<()> {
+        if self.journal.lock().stops {
+            return Err(MachineError::StopPartition("its volume is missing".into()));
+        }
+        Ok(())
+    }
+
     fn set(&mut self, state: MachineState) {
         self.state = state;
         if self.on_disk {
@@ -229,9 +236,7 @@ impl Reporter {
 
 impl StateMachine for Reporter {
     fn open(&mut self) -> Result<Stored> {
-        if self.journal.lock().stops {
-            return Err(MachineError::StopPartition("its volume is missing".into()));
-        }
+        self.check_volume()?;
         self.hesitate(8)?;
         self.state =
             self.journal.lock().disk.get(&self.partition).map(|(visible, _)| *visible).unwrap_or_default();
@@ -240,6 +245,7 @@ impl StateMachine for Reporter {
     }
 
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
+        self.check_volume()?;
         self.hesitate(200)?;
         let (mut noted, mut state, mut result) = (self.journal.lock(), self.state, Vec::new());
         if self.on_disk && noted.loses && noted.happens("states: found damaged", 2_000) {

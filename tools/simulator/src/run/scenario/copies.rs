@@ -114,6 +114,33 @@ fn a_move_waits_for_a_state_machine_that_cannot_open() {
     });
 }
 
+/// Regression: the leader refused appends for as long as the other disks ranked behind, which can be minutes.
+#[test]
+fn a_leader_whose_state_machine_stops_gives_way_to_a_disk_that_has_stalled_before() {
+    scenario_with(plain_from(4), |s| {
+        let (id, client) = (create(s, "kv"), s.client());
+        let health = |node| s.replica(node, id).unwrap().status().environment.disk.health;
+        let load = s.appending(ms(20));
+        // Each relapse doubles the time for which a disk ranks behind.
+        for node in [2, 3].repeat(4) {
+            s.world.hang_disk(node, PATIENCE);
+            s.until(PATIENCE, "the disk stalls", || s.status(node).stalled_ms > 0);
+            s.world.thaw_disk(node);
+            s.until(PATIENCE, "the disk is back", || s.status(node).stalled_ms == 0);
+        }
+        s.wait(load.finish());
+        s.make_leader(1, id);
+        let set_stops = |stops| s.run.borrow().cluster.nodes[&1].journal.set_stops(stops);
+        set_stops(true);
+        s.wait(client.append(id)).unwrap();
+        s.until(PATIENCE, "another node leads", || s.leading(id).is_some_and(|it| it != 1));
+        s.wait(client.append(id)).unwrap();
+        assert_eq!(health(s.leader(id)), tidelog_consensus::DiskHealth::Behind);
+        set_stops(false);
+        restart_as(s, 1, 4);
+    });
+}
+
 #[test]
 fn no_force_takes_the_last_copy_of_a_state() {
     scenario_with(plain_from(2), |s| {
