@@ -1,4 +1,4 @@
-//! The processor's instruction that fetches memory into its caches.
+//! The processor's instructions that fetch memory into its caches.
 
 use tidelog_types::memory::Prefetch;
 
@@ -7,6 +7,18 @@ const LINE_BYTES: usize = 64;
 /// Prefetches on x86-64. On other processors it does nothing.
 #[derive(Clone, Copy, Debug)]
 pub struct Processor;
+
+impl Processor {
+    /// Takes the memory of `count` values from the cache of another core, ahead of a write. The address need not be valid.
+    ///
+    /// An atomic operation waits for all writes before it, so the processor cannot hide their misses by itself.
+    #[inline]
+    pub fn claim<T>(first: *const T, count: usize) {
+        for at in (0..count * size_of::<T>()).step_by(LINE_BYTES) {
+            claim_line(first.cast::<i8>().wrapping_add(at));
+        }
+    }
+}
 
 impl Prefetch for Processor {
     #[inline]
@@ -28,3 +40,13 @@ fn line(at: *const i8) {
 
 #[cfg(not(target_arch = "x86_64"))]
 fn line(_: *const i8) {}
+
+#[cfg(all(target_arch = "x86_64", not(miri)))]
+#[inline]
+fn claim_line(at: *const i8) {
+    // SAFETY: the instruction is a hint, as in `line`. A processor without it takes it for a `nop`.
+    unsafe { core::arch::asm!("prefetchw [{}]", in(reg) at, options(nostack, readonly, preserves_flags)) }
+}
+
+#[cfg(any(not(target_arch = "x86_64"), miri))]
+fn claim_line(_: *const i8) {}

@@ -16,9 +16,12 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tidelog_io::Waker;
+use tidelog_io::{Processor, Waker};
 use tidelog_protocol::RUN_RECORD_BYTES_MAX;
 use tidelog_types::PartitionId;
+
+/// A caller needs about as long for so many requests as memory needs to come from another core.
+const CLAIMED_AHEAD: usize = 4;
 
 /// The state that the handles share with the shard.
 #[derive(Debug, Default)]
@@ -177,6 +180,10 @@ impl Inbox {
         }
         let partition = request.partition().unwrap_or(PartitionId::CORE);
         let is_small = matches!(&request, Request::Write(Write::Append { batch, .. }) if batch.payload().len() <= RUN_RECORD_BYTES_MAX);
+        if let Some(last) = buffer.commands.back() {
+            // The shard has used this memory last.
+            Processor::claim(std::ptr::from_ref(last).wrapping_add(CLAIMED_AHEAD), 1);
+        }
         buffer.commands.push_back(QueuedRequest::new(Origin::Local(asker), partition, request));
         self.shared.queued.store(buffer.commands.len(), Ordering::Relaxed);
         !is_small

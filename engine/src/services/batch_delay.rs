@@ -6,6 +6,7 @@
 use crate::mailbox::origin::Origin;
 use std::task::Waker;
 use std::time::Duration;
+use tidelog_io::Processor;
 use tidelog_types::Monotonic;
 use tidelog_wal::CommitDelay;
 
@@ -14,6 +15,8 @@ use tidelog_wal::CommitDelay;
 const ROUND_TRIP_MIN: Duration = Duration::from_micros(100);
 /// The most appends that gather. More are encoded while the disk writes, so that the next batch is ready in time.
 const GATHERED_MAX: u64 = 63;
+/// So many wake-ups take about as long as memory needs to come from another core.
+const CLAIMED_AHEAD: usize = 8;
 
 /// Counts the writers that were just answered and are expected to return.
 #[derive(Debug)]
@@ -106,6 +109,12 @@ impl BatchDelay {
         if !self.wakers.is_empty() {
             self.wakers.reverse();
             while let Some(waker) = self.wakers.pop() {
+                if let Some([later, ..]) = self.wakers.last_chunk::<CLAIMED_AHEAD>() {
+                    // A wake-up writes to its task, or to the counts of an `Arc` before it.
+                    let task = later.data().cast::<usize>();
+                    Processor::claim(task, 1);
+                    Processor::claim(task.wrapping_sub(2), 1);
+                }
                 waker.wake();
             }
         }
