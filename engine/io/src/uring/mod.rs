@@ -370,6 +370,8 @@ impl UringIo {
         let writing = self.file_operations > 0;
         let look_until = match wait {
             Wait::Briefly(until) if until.since(began) <= UNTIMED => Some(until),
+            // Requests can wait for the end of the write, and the kernel may need the core to get there.
+            _ if writing && !spin::is_eager(self.options.spin) => None,
             Wait::Until(deadline) => self.spin_policy(writing).until(began).map(|until| until.min(deadline)),
             _ => self.spin_policy(writing).until(began),
         };
@@ -476,6 +478,10 @@ impl Io for UringIo {
             if waits {
                 woken = self.wait(wait);
             } else {
+                self.ring.enter(KernelWait::No);
+            }
+            if woken && self.ring.has_deferred() {
+                // A wait posts only the completion that ends it. Writers must get their answers before new requests are encoded.
                 self.ring.enter(KernelWait::No);
             }
             self.settle_all();

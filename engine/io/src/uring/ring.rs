@@ -223,7 +223,12 @@ impl Ring {
 
     /// Whether an enter would find completions, without entering the kernel.
     pub(super) fn has_news(&mut self) -> bool {
-        self.has_completions() || self.ring.submission().taskrun()
+        self.has_completions() || self.has_deferred()
+    }
+
+    /// Whether the kernel holds completions back until the next enter.
+    pub(super) fn has_deferred(&mut self) -> bool {
+        self.ring.submission().taskrun()
     }
 
     /// Makes the ring signal `eventfd` at each completion, and when task work begins to wait. It does so only from a call
