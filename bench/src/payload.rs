@@ -9,6 +9,7 @@
 use crate::random::{Random, mix};
 use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
+use tidelog_io::Processor;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
 /// Shortest payload: the stamp.
@@ -19,6 +20,8 @@ const NOISE_SEED: u64 = 0x0074_6964_656C_6F67;
 const NOISE_BYTES_MIN: usize = 256 << 10;
 /// Payloads share allocations of about this size.
 const CHUNK_BYTES: usize = 1 << 20;
+/// The chunks do not stay in a core's cache, so their memory is fetched this far ahead.
+const CLAIMED_AHEAD_BYTES: usize = 3 << 10;
 /// Most allocations kept for reuse.
 const USED_MAX: usize = 64;
 
@@ -118,6 +121,9 @@ impl Payloads {
         self.chunk.extend_from_slice(&stamp.sequence.to_le_bytes());
         let noise = self.noise.of(stamp, self.bytes).expect("the stream was made for this length");
         self.chunk.extend_from_slice(noise);
+        if self.bytes <= CLAIMED_AHEAD_BYTES {
+            Processor::claim(self.chunk.as_ptr().wrapping_add(CLAIMED_AHEAD_BYTES), self.bytes);
+        }
         self.chunk.split().freeze()
     }
 
