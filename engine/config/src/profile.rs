@@ -79,7 +79,7 @@ pub static PROFILES: &[Profile] = &[
         name: "endurance",
         kind: ProfileKind::Goal,
         summary: "Little wear of a fast flash disk under many small records. A shard writes a small batch at most once a millisecond, so an append waits up to that long on each node.",
-        sets: &[("wal.write_interval", "1ms")],
+        sets: &[("wal.write_interval", "1ms"), ("wal.batch_target", "64KiB")],
     },
     Profile {
         name: "tiny",

@@ -187,8 +187,8 @@ configuration! {
 
         /// Longest time for which a batch waits for writers that were just answered, so that their next records share
         /// one sync. A batch waits only while such writers have been returning in time, and never longer than the
-        /// last write took. Clients on the network are awaited only if the value is above 100us. 0s: no batch waits.
-        batch_delay: Duration = Node, Time(ms(0), ms(10)), Given("100us");
+        /// last write took. Clients on the network are awaited only if the value is above 300us. 0s: no batch waits.
+        batch_delay: Duration = Node, Time(ms(0), ms(10)), Given("300us");
 
         /// Least time from the start of one write to the start of the next. Each write takes at least 8KiB, so small
         /// records on a fast disk are mostly padding unless they wait for each other. A write after a pause is not
@@ -198,7 +198,7 @@ configuration! {
         /// Size from which a batch does not wait (wal.batch_delay, wal.write_interval). A good value is what the device
         /// writes in the time of one sync. Above that size it is faster to write one half of the records while the
         /// other half arrives. A batch of 2MiB never waits.
-        batch_target: usize = Node, Size(PAGE, BATCH_BYTES_MAX as u64, PAGE), Given("64KiB");
+        batch_target: usize = Node, Size(PAGE, BATCH_BYTES_MAX as u64, PAGE), Given("512KiB");
 
         /// Batches that are written at once, while the next one grows. With 1, each valid batch proves that all
         /// batches before it were written, which makes the end of a WAL easiest to judge after a crash.

@@ -12,7 +12,7 @@ use tidelog_wal::CommitDelay;
 
 /// Clients on the network are awaited only if a batch may wait longer than this. Their round trip is hardly shorter, and
 /// their lateness would end the waiting for writers of this process.
-const ROUND_TRIP_MIN: Duration = Duration::from_micros(100);
+const ROUND_TRIP_MIN: Duration = Duration::from_micros(300);
 /// The most appends that gather. More are encoded while the disk writes, so that the next batch is ready in time.
 const GATHERED_MAX: u64 = 63;
 /// So many wake-ups take about as long as memory needs to come from another core.
@@ -131,7 +131,7 @@ impl Drop for BatchDelay {
 mod tests {
     use super::*;
 
-    const LONGEST: Duration = Duration::from_micros(100);
+    const LONGEST: Duration = Duration::from_micros(300);
     const ENOUGH_BYTES: usize = 64 << 10;
 
     #[test]

@@ -69,9 +69,9 @@ impl Tuning {
     const DEFAULT: Tuning = Tuning {
         starts_small: false,
         allocate_from: 512 << 10,
-        batch_delay: Duration::from_micros(100),
+        batch_delay: Duration::from_micros(300),
         write_interval: Duration::ZERO,
-        batch_bytes_target: 64 << 10,
+        batch_bytes_target: 512 << 10,
     };
 }
 

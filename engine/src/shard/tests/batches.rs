@@ -62,7 +62,7 @@ fn cost_on_disk(slowness: u64, load: &Load, keys: &[(&str, &str)]) -> (u64, Dura
 #[test]
 fn a_batch_below_the_target_waits_for_returning_writers() {
     let load = Load { writers: 8, records: 400, record_bytes: 5_000 };
-    let (plain, _) = cost(&load, &[]);
+    let (plain, _) = cost(&load, &[("wal.batch_delay", "100us")]);
     let (delayed, _) = cost(&load, &[("wal.batch_delay", "2ms")]);
     let (large, _) = cost(&load, &[("wal.batch_delay", "2ms"), ("wal.batch_target", "4KiB")]);
     assert!(delayed * 3 < plain * 2 && delayed * 3 < large * 2, "{plain}, {delayed} and {large} writes");
@@ -90,7 +90,7 @@ fn smaller_batches_take_more_writes() {
 
 #[test]
 fn the_write_interval_groups_small_records_and_delays_no_large_batch() {
-    let paced = [("wal.write_interval", "10ms")];
+    let paced = [("wal.write_interval", "10ms"), ("wal.batch_target", "64KiB")];
     let small = Load { writers: 8, records: 400, record_bytes: 100 };
     let (plain, (writes, time)) = (cost_on_disk(1, &small, &[]), cost_on_disk(1, &small, &paced));
     assert!(writes == 50 && plain.0 > writes, "{} and {writes} writes", plain.0);
