@@ -121,7 +121,7 @@ def arguments():
     add('--systems', listed(checked(str, (*RIVALS, 'none').__contains__, 'none or one of ' + ', '.join(RIVALS))), ','.join(RIVALS), 'beside Tidelog')
     add('--rounds', within(int, 1, 1000), None, 'turns of each system (default: 5; 10 for goals)')
     add('--fewer', listed(fewer), [], 'systems with fewer rounds, such as etcd=2,fio=3')
-    add('--trials', within(int, 1, 100), '3', 'short turns of each variant of a rival, to choose the fastest')
+    add('--trials', within(int, 1, 100), '5', 'short turns of each variant of a rival, to choose the fastest')
     add('--seconds', within(float, 0.1, 60), None, 'of a round (default: 1.5; 1 for goals)')
     add('--longest', within(float, 0, 60), '10', 'seconds up to which a round of small batches is lengthened, so that it fills a segment')
     add('--settle', within(float, 0, 3600), '60', 'the most seconds that Tidelog warms up until its WAL reuses segments')

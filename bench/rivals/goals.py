@@ -107,7 +107,9 @@ class Goals:
         # Each build runs alone, because the files of all would not fit into the stand-in.
         one = Cell('append', 3, IN_FLIGHT, 1024, pipelined=True)
         for count, bound in (64, 0.85), (4000, 0.5):
-            many, single = self.bench(dataclasses.replace(one, partitions=count)), self.bench(one, suffix=', one partition')
+            # By default a follower keeps 64 MiB of each partition, which would fill the stand-in.
+            flags = self.either((), ('--set', f'retention.follower_bytes={(64 << 10) // count}KiB'))
+            many, single = self.bench(dataclasses.replace(one, partitions=count), *flags), self.bench(one, suffix=', one partition')
             for name in many:
                 self.run(many[name], single[name])
             yield f'pipelined, {count:,} partitions ÷ one', RATE, at_least(bound), {name: result(RATE, many[name], single[name]) for name in many}
