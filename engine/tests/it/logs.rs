@@ -292,6 +292,20 @@ fn a_cursor_holds_trims_and_retention_back_until_it_expires() {
     assert_eq!(node.refusal(|log| log.set_cursor("late", Offset(5))), RequestError::Truncated { first });
 }
 
+/// Regression: the entry that crossed the limit was removed, even if it had all records of the log.
+#[test]
+fn retention_by_size_keeps_the_newest_records_of_a_packed_entry() {
+    let mut node = Node::create(LogOptions::until_trimmed().retention_bytes(4096));
+    for run in [0..100, 100..200, 200..205] {
+        let appends = Vec::from_iter(run.clone().map(|offset| node.log.append(record(offset))));
+        let entries = Vec::from_iter(appends.into_iter().map(|it| node.turned.run(it).unwrap().position));
+        assert_eq!(entries.first(), entries.last(), "the appends are packed");
+        node.turned.run_for(5 * SECOND);
+        let start = node.run(|log| log.describe()).bounds.start;
+        assert_eq!(node.offsets(start), Vec::from_iter(run.start.min(100)..run.end));
+    }
+}
+
 #[test]
 fn an_added_partition_begins_with_the_cursors_that_all_others_have() {
     let mut node = Node::create(LogOptions::until_trimmed().partitions(2).retention_age(SECOND));

@@ -331,9 +331,13 @@ impl LogSize {
         self.samples.get(at).map_or(self.last.next(), |sample| sample.index)
     }
 
-    /// Returns the highest known index below which every entry begins more than `bytes` of data before the log's end.
+    /// Returns the highest known index below which every record begins more than `bytes` of data before the log's end.
     pub(crate) fn first_after_excess(&self, bytes: u64) -> Index {
-        self.after_last_sample(|sample| self.data - sample.data_before > bytes)
+        let old = self.samples.partition_point(|sample| self.data - sample.data_before > bytes);
+        let Some(last) = old.checked_sub(1).map(|at| self.samples[at]) else { return Index::ZERO };
+        // The later records of that entry may be within the limit.
+        let is_single = self.samples.get(old).is_some_and(|next| next.offset <= last.offset.next());
+        if is_single { last.index.next() } else { last.index }
     }
 
     /// The highest index known below which everything was written at or before `time`.
@@ -344,14 +348,8 @@ impl LogSize {
         let old = self.samples.partition_point(|sample| sample.timestamp <= time);
         match self.samples.get(old) {
             Some(young) if old > 0 && young.previous_time <= time => young.index,
-            _ => self.after_last_sample(|sample| sample.timestamp <= time),
+            _ => old.checked_sub(1).map_or(Index::ZERO, |last| self.samples[last].index.next()),
         }
-    }
-
-    /// Returns the index after the last sample for which `is_old` holds, or zero if there is none.
-    fn after_last_sample(&self, is_old: impl FnMut(&SizeSample) -> bool) -> Index {
-        let last = self.samples.partition_point(is_old).checked_sub(1);
-        last.and_then(|at| self.samples.get(at)).map_or(Index::ZERO, |sample| sample.index.next())
     }
 
     /// Prefetches the head of the samples.

@@ -257,8 +257,10 @@ impl Ledger {
         let from = |offset: u64| &before[before.partition_point(|entry| entry.end <= offset)..];
         let is_old = age > 0 && from(offset - 1)[0].timestamp.saturating_add(age) <= entry.timestamp;
         let is_large = || {
+            // A batch that crosses the limit stays.
             from(offset - 1)
                 .iter()
+                .filter(|entry| entry.offset >= offset || entry.end == entry.offset + 1)
                 .filter(|entry| entry.kind == kind::DATA)
                 .map(|entry| entry.bytes)
                 .sum::<u64>()
