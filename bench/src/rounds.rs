@@ -126,7 +126,7 @@ impl<'a> Run<'a> {
             return wrong("the measured time must be more than 0 and at most 86400 s");
         }
         if ![self.warm_seconds, self.settle_seconds].iter().all(|time| (0.0..=3600.0).contains(time)) {
-            return wrong("the warm-up must be 0 to 3600 s");
+            return wrong("the warm-up and the time to settle must be 0 to 3600 s");
         }
         if !(1..=ROUNDS_MAX).contains(&self.rounds) {
             return wrong("a run has 1 to 1000 rounds");
