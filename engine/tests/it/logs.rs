@@ -296,7 +296,8 @@ fn a_cursor_holds_trims_and_retention_back_until_it_expires() {
 #[test]
 fn retention_by_size_keeps_the_newest_records_of_a_packed_entry() {
     let mut node = Node::create(LogOptions::until_trimmed().retention_bytes(4096));
-    for run in [0..100, 100..200, 200..205] {
+    node.fill(0..1);
+    for run in [10..100, 100..200, 200..205] {
         let appends = Vec::from_iter(run.clone().map(|offset| node.log.append(record(offset))));
         let entries = Vec::from_iter(appends.into_iter().map(|it| node.turned.run(it).unwrap().position));
         assert_eq!(entries.first(), entries.last(), "the appends are packed");
@@ -304,6 +305,9 @@ fn retention_by_size_keeps_the_newest_records_of_a_packed_entry() {
         let start = node.run(|log| log.describe()).bounds.start;
         assert_eq!(node.offsets(start), Vec::from_iter(run.start.min(100)..run.end));
     }
+    node.run(|log| log.append("x".repeat(5000)));
+    node.turned.run_for(5 * SECOND);
+    assert_eq!(node.run(|log| log.describe()).bounds.start, Offset(205), "a larger record stays too");
 }
 
 #[test]

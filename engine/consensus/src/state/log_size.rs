@@ -331,13 +331,10 @@ impl LogSize {
         self.samples.get(at).map_or(self.last.next(), |sample| sample.index)
     }
 
-    /// Returns the highest known index below which every record begins more than `bytes` of data before the log's end.
+    /// Returns the highest known index from which the log has at least `bytes` of data, or zero.
     pub(crate) fn first_after_excess(&self, bytes: u64) -> Index {
-        let old = self.samples.partition_point(|sample| self.data - sample.data_before > bytes);
-        let Some(last) = old.checked_sub(1).map(|at| self.samples[at]) else { return Index::ZERO };
-        // The later records of that entry may be within the limit.
-        let is_single = self.samples.get(old).is_some_and(|next| next.offset <= last.offset.next());
-        if is_single { last.index.next() } else { last.index }
+        let old = self.samples.partition_point(|sample| self.data - sample.data_before >= bytes);
+        old.checked_sub(1).map_or(Index::ZERO, |last| self.samples[last].index)
     }
 
     /// The highest index known below which everything was written at or before `time`.
@@ -464,7 +461,7 @@ mod tests {
     #[test]
     fn retention_by_size_never_passes_an_entry_that_is_within_the_limit() {
         let mut log_size = log_size(10_000, 100);
-        assert_eq!(log_size.first_after_excess(1_000_000), Index::ZERO);
+        assert_eq!(log_size.first_after_excess(1_000_000), Index(1));
         log_size.begin_at(Index(5001));
         for kept in (1..=5000).step_by(7) {
             let (first, exact) = (log_size.first_after_excess(100 * kept).0, 10_001 - kept);
@@ -549,7 +546,7 @@ mod tests {
         let mut log_size = log_size(20, 100_000);
         (21..1000)
             .for_each(|i| log_size.push(&EntryMeta { kind: RecordKind::Import, ..entry(i, 1 << 20, 200) }));
-        assert_eq!(log_size.first_after_excess(2_000_000), Index::ZERO);
+        assert_eq!(log_size.first_after_excess(2_000_000), Index(1));
         assert_eq!(log_size.first_after_excess(1_000_000), Index(11));
     }
 

@@ -257,14 +257,8 @@ impl Ledger {
         let from = |offset: u64| &before[before.partition_point(|entry| entry.end <= offset)..];
         let is_old = age > 0 && from(offset - 1)[0].timestamp.saturating_add(age) <= entry.timestamp;
         let is_large = || {
-            // A batch that crosses the limit stays.
-            from(offset - 1)
-                .iter()
-                .filter(|entry| entry.offset >= offset || entry.end == entry.offset + 1)
-                .filter(|entry| entry.kind == kind::DATA)
-                .map(|entry| entry.bytes)
-                .sum::<u64>()
-                > bytes
+            from(offset).iter().filter(|entry| entry.kind == kind::DATA).map(|entry| entry.bytes).sum::<u64>()
+                >= bytes
         };
         let is_asked = self.trims.contains(&offset) || self.writer_asked(Some(offset));
         ensure(42, is_asked || is_old || bytes > 0 && is_large(), || {
