@@ -70,8 +70,8 @@ pub mod public {
         Appended, Batch, BoundStatus, Bounds, BusyReason, Cursor, DamageStatus, Description, FollowerStatus,
         Histogram, InvalidReadToken, InvalidReason, Level, Metrics, NodeStatus, Outcome, Page,
         PartitionStatus, PeerReport, ReadToken, Record, ReplicaCounts, ReplicaRole, RequestError,
-        ScrubStatus, SessionScope, ShardReport, SlowStatus, SnapshotProgress, Start, Symptom, SymptomKind,
-        Traffic, TransferReason, UnavailableReason, WaitStatus,
+        ScrubStatus, SessionScope, ShardReport, SlowStatus, SnapshotProgress, Start, Storage, Symptom,
+        SymptomKind, Traffic, TransferReason, UnavailableReason, WaitStatus,
     };
     pub use tidelog_types::{
         Address, AppendOptions, At, Authority, CursorName, Era, Fence, Generation, Index, InvalidName, LogId,

@@ -193,7 +193,7 @@ impl LogCore {
                         let _ = read.answer.send(entries);
                     }
                 }
-                WalEvent::Durable { .. } | WalEvent::Damaged { .. } | WalEvent::SnapshotWanted { .. } => {}
+                WalEvent::Durable { .. } | WalEvent::Damaged { .. } => {}
             }
         }
         self.failure.clone().map_or(Ok(()), Err)

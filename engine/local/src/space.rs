@@ -7,23 +7,24 @@ use std::path::{Path, PathBuf};
 use tidelog_io::{Completion, Io, IoTag, Op, Output};
 use tidelog_wal::Wal;
 
-/// Asks whenever the WAL has prepared or begun a segment. An idle log asks nothing.
+/// Asks whenever the WAL has prepared, begun or freed a file. An idle log asks nothing.
 pub(crate) struct SpaceWatch {
     dir: PathBuf,
-    /// The WAL's prepared segments at the last query.
-    spares: Option<usize>,
+    /// The WAL's prepared segments and its freed files at the last query.
+    files: Option<(usize, u64)>,
     is_asking: bool,
 }
 
 impl SpaceWatch {
     pub(crate) fn new(dir: &Path) -> SpaceWatch {
-        SpaceWatch { dir: dir.to_path_buf(), spares: None, is_asking: false }
+        SpaceWatch { dir: dir.to_path_buf(), files: None, is_asking: false }
     }
 
     pub(crate) fn query(&mut self, wal: &Wal, io: &mut dyn Io) {
-        let spares = Some(wal.stats().spares);
-        if !self.is_asking && self.spares != spares {
-            (self.spares, self.is_asking) = (spares, true);
+        let stats = wal.stats();
+        let files = Some((stats.spares, stats.reclaimed));
+        if !self.is_asking && self.files != files {
+            (self.files, self.is_asking) = (files, true);
             io.submit(IoTag::engine(0), Op::Space { path: self.dir.clone() });
         }
     }

@@ -42,7 +42,7 @@ pub use profile::{AuditPolicy, Permission, RequestProfile, STATUS_CHARGE};
 pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 pub use reply::{Appended, DamagedAnswer, Page, Record, Records, Reply, Response};
-pub use report::{Metrics, PeerReport, ReplicaCounts, ShardReport, Symptom, SymptomKind, Traffic};
+pub use report::{Metrics, PeerReport, ReplicaCounts, ShardReport, Storage, Symptom, SymptomKind, Traffic};
 pub use request::{Conditions, Export, Level, Read, Request, Start, Until, WaitPolicy, Write, read_bounds};
 pub use routes::{Host, PartitionRoute, Routes};
 pub use run::{RUN_APPENDS_MAX, RUN_BYTES_MAX, RUN_RECORD_BYTES_MAX};

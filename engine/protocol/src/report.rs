@@ -40,7 +40,7 @@ metrics! {
     payload_bytes,
     /// Bytes written to the WAL, with headers and padding.
     log_bytes,
-    /// Bytes read from the WAL's files: for readers, peers, compaction and scrubbing.
+    /// Bytes read from the WAL's files: for readers, peers, passes and scrubbing.
     read_bytes,
     /// Batches submitted: records that come together are written together.
     batches,
@@ -107,6 +107,8 @@ pub struct ShardReport {
     pub traffic: Traffic,
     /// The shard's replicas.
     pub replicas: ReplicaCounts,
+    /// The files of the shard's WAL.
+    pub storage: Storage,
     /// At leaders, for each advance of a high-water mark: the time since the proposal of its oldest entry.
     pub commit_us: Histogram,
     /// Durable writes to the WAL, from submission to completion.
@@ -130,6 +132,31 @@ pub struct ShardReport {
     /// The present symptoms.
     #[serde(skip)]
     pub symptoms: Vec<Symptom>,
+}
+
+/// The old entries of a shard's WAL, and the background work on them. The counters begin with each opening of the WAL.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Storage {
+    /// Bytes of the live entries outside the two newest segments.
+    pub live_bytes: u64,
+    /// Bytes beside those entries in their files, which passes can free.
+    pub garbage_bytes: u64,
+    /// Bytes of the old segments whose partitions are interleaved. Passes keep them near `wal.budget`.
+    pub unsorted_bytes: u64,
+    /// Sorted files.
+    pub sorted_files: u64,
+    /// Whether a pass is under way.
+    pub is_passing: bool,
+    /// Passes that have ended.
+    pub passes: u64,
+    /// Bytes that passes have read.
+    pub pass_read_bytes: u64,
+    /// Bytes that passes have written.
+    pub pass_written_bytes: u64,
+    /// Bytes of the newest checkpoint.
+    pub checkpoint_bytes: u64,
 }
 
 /// The counters of a shard's connections. Requests of the embedding program are not among them.

@@ -23,6 +23,8 @@ pub enum BusyWhy {
     Batch,
     /// The next segment is not prepared yet. Retry after a few completions.
     Segment,
+    /// A pass is far behind the appends. Retry after a few completions.
+    Sorting,
     /// The disk is full. Retry after `SpaceBack`. Control records are still accepted.
     Space,
     /// A write or a sync failed. Do not retry; reopen the WAL.
@@ -157,6 +159,12 @@ pub enum BadWhy {
     /// The batch runs past the end of its segment.
     #[error("it runs past the end of its segment")]
     Length,
+    /// A record of a sorted file or of a summary is not whole.
+    #[error("{0}")]
+    Plain(String),
+    /// The checkpoint lists the file, and it does not exist.
+    #[error("the file is missing")]
+    Missing,
     /// The file is shorter than its segment.
     #[error("the file is cut short: its segment has {expected} bytes")]
     Short {
@@ -190,7 +198,12 @@ pub struct Finding {
 
 impl core::fmt::Display for Finding {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        write!(f, "{}: {} batch at byte {}: {}", self.file.display(), self.verdict, self.offset, self.why)?;
+        let what = match self.why {
+            BadWhy::Missing => "file",
+            BadWhy::Plain(_) => "record",
+            _ => "batch",
+        };
+        write!(f, "{}: {} {what} at byte {}: {}", self.file.display(), self.verdict, self.offset, self.why)?;
         for (at, span) in self.spans.iter().enumerate() {
             if at == 8 {
                 return write!(f, "; and {} more", self.spans.len() - at);
@@ -202,7 +215,10 @@ impl core::fmt::Display for Finding {
                 kind => write!(f, "; partition {} {kind:?}", span.partition)?,
             }
         }
-        if self.spans.is_empty() && matches!(self.verdict, Verdict::Damaged | Verdict::Unknown) {
+        if self.spans.is_empty()
+            && what == "batch"
+            && matches!(self.verdict, Verdict::Damaged | Verdict::Unknown)
+        {
             write!(f, "; what it held is not known: any partition of this shard")?;
         }
         Ok(())

@@ -63,7 +63,7 @@ pub enum WalEvent {
     Full,
     /// There is space again.
     SpaceBack,
-    /// Scrubbing found entries whose bytes are damaged: they are in the log, and cannot be read.
+    /// Scrubbing or a pass found entries whose bytes are damaged: they are in the log, and cannot be read.
     Damaged {
         /// The partition.
         partition: PartitionId,
@@ -75,12 +75,6 @@ pub enum WalEvent {
         generation: Generation,
         /// The location and kind of the damage.
         error: ReadError,
-    },
-    /// The WAL is over its budget, and a snapshot of this partition (or a higher low-water mark) would help to free
-    /// an old segment.
-    SnapshotWanted {
-        /// The partition.
-        partition: PartitionId,
     },
 }
 
@@ -115,12 +109,16 @@ pub struct Stats {
     pub copied_bytes: u64,
     /// Segments in use.
     pub segments: usize,
+    /// Sorted files in use.
+    pub sorted_files: usize,
     /// Segments and spares ready to be written.
     pub spares: usize,
     /// Batches in flight.
     pub in_flight: usize,
     /// Reads of segments that were submitted to the disk.
     pub disk_reads: u64,
+    /// Bytes of these reads.
+    pub disk_read_bytes: u64,
     /// Reads in flight.
     pub reads: usize,
     /// Memory held by the tail cache.
@@ -129,13 +127,31 @@ pub struct Stats {
     pub checkpoints: u64,
     /// Bytes of the newest checkpoint.
     pub checkpoint_bytes: u64,
-    /// Segments whose live bytes were counted, for compaction.
-    pub measured: u64,
-    /// Segment summaries written.
+    /// Bytes that the last checkpoint encoded in its first turn: spans and replica states.
+    pub checkpoint_turn_bytes: u64,
+    /// Bytes of all checkpoints that were put into batches.
+    pub checkpoint_written_bytes: u64,
+    /// Summaries of segments that were written.
     pub summaries: u64,
-    /// Segments recycled or removed.
+    /// Bytes of these summaries.
+    pub summary_bytes: u64,
+    /// Segments and sorted files that were recycled or removed.
     pub reclaimed: u64,
-    /// Live records moved out of old segments.
+    /// Passes that have ended.
+    pub passes: u64,
+    /// Whether a pass is under way.
+    pub is_passing: bool,
+    /// Bytes that passes have read.
+    pub sort_read_bytes: u64,
+    /// Bytes of the sorted files that passes have written.
+    pub sorted_bytes: u64,
+    /// Bytes of the live entries outside the two newest segments.
+    pub live_bytes: u64,
+    /// Bytes beside those entries in their files, which passes can free.
+    pub garbage_bytes: u64,
+    /// Bytes of the old segments whose partitions are interleaved. Passes keep them near the budget.
+    pub unsorted_bytes: u64,
+    /// Records that repairs and scrubbing have written again.
     pub moved_records: u64,
     /// Bytes of the moved records.
     pub moved_bytes: u64,

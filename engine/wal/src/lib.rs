@@ -46,8 +46,13 @@
 //!
 //! **A read**
 //! 1. [`wal::read::reader`] asks the index, and answers from the tail cache if it can.
-//! 2. For an old segment it looks up the spans in the segment's summary ([`index::summary_cache`]).
+//! 2. For an old segment or a sorted file it looks up the spans in the file's summary ([`index::summary_cache`]).
 //! 3. [`wal::read::job`] chooses the bytes to read, and verifies each record in them.
+//!
+//! **A pass**
+//! 1. [`wal::background::sort`] chooses the sources, by the live bytes that [`segment::table`] counts.
+//! 2. It copies their live entries into sorted files ([`segment::file_writer`]), and switches the refs.
+//! 3. [`wal::background::reclaim`] frees the sources after two checkpoints.
 //!
 //! **An opening**
 //! 1. [`recovery::open`] directs it. [`scan::directory`] lists the files.

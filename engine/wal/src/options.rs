@@ -52,10 +52,10 @@ pub struct Options {
     /// Minimum bytes of WAL between two base checkpoints. The distance is larger if a checkpoint is large
     /// ([`CHECKPOINT_SHARE`]).
     pub checkpoint_every: u64,
-    /// Target size of the segments in bytes. Above it, snapshots are requested.
-    /// This is a soft bound: nothing is refused because of it.
+    /// Bytes of interleaved segments with live entries above which a pass sorts the oldest half. Above twice as many,
+    /// appends wait for the pass.
     pub log_bytes_target: u64,
-    /// Whether space is reclaimed as soon as that is cheap. Otherwise live records are moved only above
+    /// Whether space is reclaimed as soon as that is cheap. Otherwise a pass runs only above
     /// `log_bytes_target`, and no checkpoint is written early to free a segment. That is for tests and measurements
     /// that need the WAL to stay as it is.
     pub steady: bool,

@@ -18,13 +18,21 @@ use tidelog::{Histogram, NodeStatus, PeerReport, ReplicaRole, ShardReport, Sympt
 type MetricRow<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);
 
 #[rustfmt::skip]
-const OF_SHARDS: [MetricRow<ShardReport>; 24] = [
+const OF_SHARDS: [MetricRow<ShardReport>; 32] = [
     ("uptime_seconds", Gauge, "Time from the shard's start to its last report.", |r| r.uptime_ms as f64 / 1e3),
     ("wal_records_total", Counter, "Records written to the WAL, as leader or follower.", |r| r.metrics.records as f64),
     ("wal_payload_bytes_total", Counter, "Payload bytes written to the WAL.", |r| r.metrics.payload_bytes as f64),
     ("wal_written_bytes_total", Counter, "Bytes written to the WAL, with headers and padding.", |r| r.metrics.log_bytes as f64),
     ("wal_read_bytes_total", Counter, "Bytes read from the WAL's files.", |r| r.metrics.read_bytes as f64),
-    ("wal_size_bytes", Gauge, "Bytes of the WAL's segments, with the prepared ones.", |r| r.metrics.disk_bytes as f64),
+    ("wal_size_bytes", Gauge, "Bytes of the WAL's segments and sorted files, with the prepared segments.", |r| r.metrics.disk_bytes as f64),
+    ("wal_live_bytes", Gauge, "Bytes of the live entries outside the two newest segments.", |r| r.storage.live_bytes as f64),
+    ("wal_garbage_bytes", Gauge, "Bytes beside the live entries in their files.", |r| r.storage.garbage_bytes as f64),
+    ("wal_unsorted_bytes", Gauge, "Bytes of the old segments that await sorting; see wal.budget.", |r| r.storage.unsorted_bytes as f64),
+    ("wal_sorted_files", Gauge, "Sorted files.", |r| r.storage.sorted_files as f64),
+    ("wal_checkpoint_bytes", Gauge, "Bytes of the newest checkpoint.", |r| r.storage.checkpoint_bytes as f64),
+    ("wal_passes_total", Counter, "Passes that have copied live entries into sorted files.", |r| r.storage.passes as f64),
+    ("wal_pass_read_bytes_total", Counter, "Bytes that passes have read.", |r| r.storage.pass_read_bytes as f64),
+    ("wal_pass_written_bytes_total", Counter, "Bytes that passes have written.", |r| r.storage.pass_written_bytes as f64),
     ("wal_failures_total", Counter, "Failed writes and syncs, after which the WAL was opened again.", |r| r.metrics.wal_failures as f64),
     ("disk_free_bytes", Gauge, "Free bytes of the file system, which all shards share.", |r| r.metrics.free_bytes as f64),
     ("disk_stalls_total", Counter, "Writes that took longer than replication.stall_timeout.", |r| r.metrics.stalls as f64),

@@ -613,11 +613,6 @@ impl Replicas {
                         p.found_damaged(cx, DamagedRange { first, last, generation }, &error.to_string());
                     }
                 }
-                WalEvent::SnapshotWanted { partition } => {
-                    tracing::debug!(%partition, "the WAL is larger than its limit: this partition still needs the oldest segment");
-                    // A plain log has no snapshot to take, so its entries are moved instead.
-                    self.due.insert(partition);
-                }
                 WalEvent::SpaceBack => {
                     tracing::info!("space for segments is back");
                     self.full = false;

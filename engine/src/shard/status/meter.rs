@@ -1,7 +1,7 @@
 //! The shard's counters and histograms.
 
 use crate::replica::ReplicaMetrics;
-use crate::request::{Histogram, Metrics, ShardReport};
+use crate::request::{Histogram, Metrics, ShardReport, Storage};
 use crate::shard::disk_watch::DiskWatch;
 use crate::shard::lifecycle::open_wal::OpenWal;
 use std::time::Duration;
@@ -91,12 +91,24 @@ impl Meter {
         self.turn_us.add(self.last_turn_us, 1);
     }
 
-    /// Returns a report with the histograms and the count of damage.
+    /// Returns a report with the histograms, the state of the files and the count of damage.
     pub(in crate::shard) fn report(&self, open: Option<&OpenWal>) -> ShardReport {
         let ReplicaMetrics { commit_us, apply_us, damage_found } =
             open.map_or(self.measured, |open| self.measures(open));
         let Meter { write_us, turn_us, batch_bytes, .. } = *self;
-        filled!(ShardReport { commit_us, apply_us, damage_found, write_us, turn_us, batch_bytes })
+        let stats = open.map(|open| open.wal.stats()).unwrap_or_default();
+        let storage = filled!(Storage {
+            live_bytes: stats.live_bytes,
+            garbage_bytes: stats.garbage_bytes,
+            unsorted_bytes: stats.unsorted_bytes,
+            sorted_files: stats.sorted_files as u64,
+            is_passing: stats.is_passing,
+            passes: stats.passes,
+            pass_read_bytes: stats.sort_read_bytes,
+            pass_written_bytes: stats.sorted_bytes,
+            checkpoint_bytes: stats.checkpoint_bytes,
+        });
+        filled!(ShardReport { storage, commit_us, apply_us, damage_found, write_us, turn_us, batch_bytes })
     }
 
     fn measures(&self, open: &OpenWal) -> ReplicaMetrics {

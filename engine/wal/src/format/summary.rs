@@ -1,4 +1,4 @@
-//! A segment's summary: where the entries in it lie, partition by partition. `docs/formats/summary.md`.
+//! The summary of a segment or of a sorted file: where the entries in it lie, partition by partition. `docs/formats/summary.md`.
 
 use super::{Boundary, Fields, FormatError, varint};
 use tidelog_types::limits::RECORD_ALIGN;
@@ -56,9 +56,9 @@ impl PieceStart {
 pub struct SummaryHead {
     /// The incarnation of the data directory.
     pub store: Incarnation,
-    /// The summarised segment.
+    /// The summarised segment, or 0 for a sorted file.
     pub segment_seq: u64,
-    /// The segment's base LSN.
+    /// The position of the summarised file.
     pub base: Lsn,
     /// This piece's number, from 0.
     pub piece: u32,

@@ -3,6 +3,7 @@
 
 pub(crate) mod partition;
 pub(crate) mod partitions;
+pub(crate) mod refs;
 pub(crate) mod seek;
 pub(crate) mod span;
 pub(crate) mod summary_cache;

@@ -3,21 +3,25 @@
 //! Entries of the newest segments are found by *spans* in memory, sorted by index. A span has entries of one generation
 //! and consecutive indexes within one batch, over at most [`SPAN_RANGE_MAX`] bytes, so finding an entry walks a bounded
 //! range. Records of other partitions may lie between them; a `pure` span has none, and is read whole without a walk.
-//! For older segments only *refs* stay in memory. A ref says that the entries from some index on lie in a segment,
-//! whose summary has the spans. It reaches up to the next ref or span: every run of old entries begins with a ref of
+//! For older segments and sorted files only *refs* stay in memory. A ref says that the entries from some index on lie in
+//! a file, whose summary has the spans. It reaches up to the next ref or span: every run of old entries begins with a ref of
 //! its own. So spans and refs tile the log, and each has the [`Boundary`] at its start, for searches by offset and time.
 //!
 //! Every span and every ref holds a reference to its segment, which [`SegmentRefCounts`] counts. A segment without references has
 //! no live entries. The index follows what was sequenced, and says nothing about durability.
 
 use crate::format::Boundary;
+use crate::index::refs::Refs;
 use crate::index::seek::Seek;
-use crate::index::span::{EntryLocation, GenerationRun, LookupSpan, SegmentRef};
+use crate::index::span::{CopiedRun, EntryLocation, GenerationRun, LookupSpan, SegmentRef, share};
 use std::collections::VecDeque;
+use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Generation, Index, Lsn, NodeId, Position, RecordHeader, ReplicatedMs, Ticket};
 
 /// Maximum bytes to which a span may grow when a record is added.
 pub(crate) const SPAN_RANGE_MAX: u64 = 64 << 10;
+/// Maximum bytes of other records between two entries of a span. A read of the span fetches them too.
+const SPAN_GAP_MAX: u64 = PAGE_BYTES as u64;
 
 /// The reference counts of segments.
 pub(crate) trait SegmentRefCounts {
@@ -25,6 +29,14 @@ pub(crate) trait SegmentRefCounts {
     fn hold(&mut self, lsn: Lsn);
     /// Counts one span or ref less in the segment that contains `lsn`.
     fn release_hold(&mut self, lsn: Lsn);
+    /// Counts a ref and its bytes.
+    fn add_ref(&mut self, new: &SegmentRef, _is_estimated: bool) {
+        self.hold(new.segment);
+    }
+    /// Counts a ref and its bytes no more.
+    fn remove_ref(&mut self, old: &SegmentRef) {
+        self.release_hold(old.segment);
+    }
 }
 
 /// One partition's log as this shard knows it.
@@ -58,8 +70,7 @@ pub(crate) struct PartitionLog {
     pub(crate) runs: Vec<GenerationRun>,
     /// Ascending by index, none overlapping another.
     pub(crate) spans: VecDeque<LookupSpan>,
-    /// Ascending by index.
-    pub(crate) refs: Vec<SegmentRef>,
+    pub(crate) refs: Refs,
 }
 
 impl PartitionLog {
@@ -144,7 +155,7 @@ impl PartitionLog {
             && span.last().next() == position.index
         {
             let range = lsn.0 + u64::from(bytes) - span.lsn.0;
-            if range <= SPAN_RANGE_MAX {
+            if range <= SPAN_RANGE_MAX && lsn.0 <= span.end().0 + SPAN_GAP_MAX {
                 span.pure &= lsn == span.end();
                 span.bytes = range as u32; // at most SPAN_RANGE_MAX
                 span.held += bytes;
@@ -184,7 +195,9 @@ impl PartitionLog {
         }
         match self.find(index) {
             Some(EntryLocation::Span(at)) => self.split_span(at, index, after, holds),
-            Some(EntryLocation::Segment { last, .. }) => self.split_ref(index, last, after, holds),
+            Some(EntryLocation::Segment { last, .. }) => {
+                self.split_ref((index, index), last, bytes, after, holds)
+            }
             None => {}
         }
         // A repair makes the boundary after the entry known again.
@@ -211,7 +224,7 @@ impl PartitionLog {
             return self.spans.get_mut(at).map(|span| &mut span.before);
         }
         let at = self.refs.binary_search_by_key(&index, |r| r.first).ok()?;
-        self.refs.get_mut(at).map(|r| &mut r.before)
+        self.refs.edit().get_mut(at).map(|r| &mut r.before)
     }
 
     /// Takes the entry `index` out of the span at `at`. The other entries stay where they are, except those below the
@@ -234,24 +247,99 @@ impl PartitionLog {
         }
     }
 
-    /// Takes the entry `index` out of its ref, which reaches up to `last`.
-    fn split_ref(&mut self, index: Index, last: Index, after: Boundary, holds: &mut impl SegmentRefCounts) {
-        let Some(at) = self.refs.partition_point(|r| r.first <= index).checked_sub(1) else { return };
-        let Some(found) = self.refs.get_mut(at) else { return };
-        let rest = SegmentRef { first: index.next(), before: after, ..*found };
-        match (found.first < index, index < last) {
-            (false, true) => *found = rest,
-            (false, false) => holds.release_hold(self.refs.remove(at).segment),
-            (true, true) => {
-                self.refs.insert(at + 1, rest);
-                holds.hold(rest.segment);
-            }
-            (true, false) => {}
+    /// Takes the entries `first ..= last` out of their ref, which reaches up to `reach`. `bytes` is their length, or 0
+    /// if that is not known. The caller makes the index point elsewhere at `first`, or drops the entries.
+    fn split_ref(
+        &mut self,
+        (first, last): (Index, Index),
+        reach: Index,
+        bytes: u32,
+        after: Boundary,
+        holds: &mut impl SegmentRefCounts,
+    ) {
+        let Some(at) = self.refs.partition_point(|r| r.first <= first).checked_sub(1) else { return };
+        let old = self.refs[at];
+        let (left, right, total) = (first.0 - old.first.0, reach.0 - last.0, reach.0 + 1 - old.first.0);
+        let (rest, of) =
+            if bytes == 0 { (old.bytes, total) } else { (old.bytes.saturating_sub(bytes), left + right) };
+        let parts = [(left, old), (right, SegmentRef { first: last.next(), before: after, ..old })];
+        let parts = parts.into_iter().filter(|(count, _)| *count > 0);
+        let parts = parts.map(|(count, part)| SegmentRef { bytes: share(rest, count, of), ..part });
+        parts.clone().for_each(|part| holds.add_ref(&part, true));
+        holds.remove_ref(&old);
+        self.refs.edit().splice(at..=at, parts);
+    }
+
+    /// Points the copied entries at the sorted file `target`, as far as their refs still point to the source. All others
+    /// were truncated, trimmed or repaired since they were copied. Returns whether any was switched.
+    pub(crate) fn switch(&mut self, run: &CopiedRun, target: Lsn, holds: &mut impl SegmentRefCounts) -> bool {
+        let (mut from, mut switched) = (run.first, false);
+        while let Some((first, last, reach)) = self.next_in(run.source, from, run.last) {
+            let known = self.boundary_at(first).map_or(Boundary::UNKNOWN, |known| *known);
+            let before = if first == run.first { run.before.tighter(known) } else { known };
+            let bytes = share(run.bytes, last.0 + 1 - first.0, run.last.0 + 1 - run.first.0);
+            let follows = matches!(self.find(first.prev()), Some(EntryLocation::Segment { segment, .. }) if segment == target);
+            self.split_ref((first, last), reach, bytes, run.after, holds);
+            let new = SegmentRef { first, segment: target, before, bytes };
+            self.put_ref(new, follows, bytes != run.bytes, holds);
+            (from, switched) = (last.next(), true);
         }
+        self.refs.shrink();
+        switched
+    }
+
+    /// The first run of entries within `from ..= to` that a ref has in the file at `base`, with the last entry of that
+    /// ref.
+    pub(crate) fn next_in(&self, base: Lsn, from: Index, to: Index) -> Option<(Index, Index, Index)> {
+        let mut index = from.max(self.low_water);
+        while index <= to {
+            index = match self.find(index)? {
+                EntryLocation::Segment { segment, last } if segment == base => {
+                    return Some((index, last.min(to), last));
+                }
+                EntryLocation::Segment { last, .. } => last.next(),
+                EntryLocation::Span(at) => self.span(at)?.last().next(),
+            };
+        }
+        None
+    }
+
+    /// Adds a ref. If it `follows` one of the same file, that one takes its entries.
+    fn put_ref(
+        &mut self,
+        new: SegmentRef,
+        follows: bool,
+        is_estimated: bool,
+        holds: &mut impl SegmentRefCounts,
+    ) {
+        let at = self.refs.partition_point(|r| r.first < new.first);
+        if follows {
+            self.resize_ref(at - 1, self.refs[at - 1].bytes.saturating_add(new.bytes), is_estimated, holds);
+        } else {
+            holds.add_ref(&new, is_estimated);
+            self.refs.insert(at, new);
+        }
+    }
+
+    /// Sets the bytes of the ref at list position `at`.
+    pub(crate) fn resize_ref(
+        &mut self,
+        at: usize,
+        bytes: u32,
+        is_estimated: bool,
+        holds: &mut impl SegmentRefCounts,
+    ) {
+        let old = self.refs[at];
+        holds.add_ref(&SegmentRef { bytes, ..old }, is_estimated);
+        holds.remove_ref(&old);
+        self.refs.edit()[at].bytes = bytes;
     }
 
     /// Forgets every entry above `keep`.
     pub(crate) fn truncate(&mut self, keep: Position, holds: &mut impl SegmentRefCounts) {
+        if let Some(EntryLocation::Segment { last, .. }) = self.find(keep.index.next()) {
+            self.split_ref((keep.index.next(), last), last, 0, Boundary::UNKNOWN, holds);
+        }
         while let Some(span) = self.spans.back().copied().filter(|s| s.first > keep.index) {
             self.spans.pop_back();
             holds.release_hold(span.lsn);
@@ -262,8 +350,8 @@ impl PartitionLog {
             *span = span.up_to(keep.index);
         }
         while let Some(last) = self.refs.last().copied().filter(|r| r.first > keep.index) {
-            self.refs.pop();
-            holds.release_hold(last.segment);
+            self.refs.edit().pop();
+            holds.remove_ref(&last);
         }
         while self.runs.last().is_some_and(|r| r.first > keep.index) {
             self.runs.pop();
@@ -308,42 +396,54 @@ impl PartitionLog {
             self.spans.pop_front();
             holds.release_hold(span.lsn);
         }
-        let mut dead = self.refs.partition_point(|r| r.first <= first);
-        if matches!(self.find(first), Some(EntryLocation::Segment { .. })) {
-            dead -= 1; // the last of them has the entry
-            // Its boundary stays true, because no entry before it is left.
-            self.refs[dead].first = first;
+        if self.refs.first().is_some_and(|oldest| oldest.first < first) {
+            self.trim_refs(first, holds);
         }
-        self.refs.drain(..dead).for_each(|old| holds.release_hold(old.segment));
         let runs = self.runs.partition_point(|r| r.first < first).saturating_sub(1);
         self.runs.drain(..runs);
     }
 
-    /// Replaces the spans in the segment at `base .. end` by refs, now that the segment has a durable summary.
+    fn trim_refs(&mut self, first: Index, holds: &mut impl SegmentRefCounts) {
+        let mut dead = self.refs.partition_point(|r| r.first <= first);
+        if let Some(EntryLocation::Segment { last, .. }) = self.find(first) {
+            dead -= 1; // the last of them has the entry
+            let old = self.refs[dead];
+            if old.first < first {
+                let bytes = share(old.bytes, last.0 + 1 - first.0, last.0 + 1 - old.first.0);
+                self.resize_ref(dead, bytes, true, holds);
+                // Its boundary stays true, because no entry before it is left.
+                self.refs.edit()[dead].first = first;
+            }
+        }
+        self.refs.edit().drain(..dead).for_each(|old| holds.remove_ref(&old));
+        self.refs.shrink();
+    }
+
+    /// Replaces the spans in the segment at `base .. end` by refs, now that the segment has a durable summary. Spans of
+    /// damaged entries stay, because a summary never records an entry as lost.
     pub(crate) fn demote(&mut self, base: Lsn, end: Lsn, holds: &mut impl SegmentRefCounts) {
-        let inside = |s: &LookupSpan| base <= s.lsn && s.lsn < end;
-        let mut reached = None;
+        let inside = |s: &LookupSpan| base <= s.lsn && s.lsn < end && !s.is_damaged();
+        let (mut refs, mut reached) = (Vec::<SegmentRef>::new(), None);
         for span in self.spans.iter().filter(|s| inside(s)) {
-            // Adjacent spans share one ref, which takes over the hold of the first.
-            if reached == Some(span.first) {
-                holds.release_hold(span.lsn);
-            } else {
-                // A ref that began below the low-water mark would outlive the entries above it, and hold its segment
-                // needlessly.
-                let first = span.first.max(self.low_water);
-                let at = self.refs.partition_point(|r| r.first < first);
-                self.refs.insert(at, SegmentRef { first, segment: base, before: span.before });
+            // A ref that began below the low-water mark would outlive the entries above it, and hold its segment
+            // needlessly.
+            let first = span.first.max(self.low_water);
+            let bytes = share(span.held, span.last().0 + 1 - first.0, span.count.into());
+            match refs.last_mut() {
+                Some(last) if reached == Some(span.first) => last.bytes = last.bytes.saturating_add(bytes),
+                _ => refs.push(SegmentRef { first, segment: base, before: span.before, bytes }),
             }
             reached = Some(span.last().next());
         }
         if reached.is_none() {
             return;
         }
+        refs.into_iter().for_each(|new| self.put_ref(new, false, false, holds));
+        self.spans.iter().filter(|s| inside(s)).for_each(|_| holds.release_hold(base));
         self.spans.retain(|s| !inside(s));
         if self.spans.is_empty() {
             self.spans = VecDeque::new();
         }
-        self.refs.shrink_to(2 * self.refs.len());
     }
 
     /// The start of the span or ref in which a search begins. It is never below the first entry kept.
@@ -385,6 +485,12 @@ impl PartitionLog {
     #[inline]
     pub(crate) fn span(&self, at: usize) -> Option<&LookupSpan> {
         self.spans.get(at)
+    }
+
+    /// The last entry up to `last` that has the generation of the entry at `index`.
+    pub(crate) fn last_of_generation(&self, index: Index, last: Index) -> Index {
+        let next = self.runs.get(self.runs.partition_point(|r| r.first <= index));
+        next.map_or(last, |next| next.first.prev().min(last))
     }
 
     /// The generation of the entry at `index`, or zero for index 0. Returns `None` above the last entry, and below the
@@ -541,10 +647,10 @@ mod tests {
     }
 
     proptest! {
-        /// The index agrees with a plain map from index to (generation, lsn) under truncation, trimming, moves and
-        /// demotion.
+        /// The index agrees with a plain map from index to (generation, lsn) under truncation, trimming, moves,
+        /// demotion and passes.
         #[test]
-        fn finds_what_a_map_finds(script in proptest::collection::vec((0u8..10, 1u64..2000, 0u64..40), 1..160)) {
+        fn finds_what_a_map_finds(script in proptest::collection::vec((0u8..11, 1u64..2000, 0u64..40), 1..160)) {
             let (mut log, mut holds) = (PartitionLog::default(), Counts::default());
             let mut model: Vec<(u64, u64)> = Vec::new();
             let mut low_water = 1;
@@ -579,6 +685,22 @@ mod tests {
                         moved.1 = lsn;
                         log.relocate(&entry(position(keep, moved.0)), Lsn(lsn), Lsn(batch), &mut holds);
                         lsn += 64;
+                    }
+                    7 if !demoted.is_empty() => {
+                        // The run is stale: some of its entries may lie elsewhere by now, or be gone.
+                        let source = *demoted.iter().nth(amount as usize % demoted.len()).unwrap();
+                        let first = log.refs.iter().find(|r| r.segment.0 == source * SEGMENT).map_or(1, |r| r.first.0);
+                        let (first, last, target) = (first + keep % 3, first + keep, 1000 + amount % 3 + 3 * source);
+                        let at = |index| Boundary::before(&entry(position(index, 0)));
+                        let (source, before, after) = (Lsn(source * SEGMENT), at(first), at(last + 1));
+                        let run = CopiedRun { first: Index(first), last: Index(last), source, bytes: 640, before, after };
+                        for index in first..=last {
+                            if log.next_in(source, Index(index), Index(index)).is_some() {
+                                model[index as usize - 1].1 = target * SEGMENT;
+                            }
+                        }
+                        log.switch(&run, Lsn(target * SEGMENT), &mut holds);
+                        demoted.insert(target);
                     }
                     _ => {
                         model.push((generation, lsn));

@@ -1,8 +1,9 @@
-//! The parts of an index: a span of entries in memory, a ref to an old segment, a run of one generation.
+//! The parts of an index: a span of entries in memory, a ref to an old file, a run of one generation.
 //!
 //! These are plain values. `partition` keeps them consistent and counts which segments they hold.
 
 use crate::format::{Boundary, SummarySpan};
+use tidelog_types::limits::RECORD_ALIGN;
 use tidelog_types::{Generation, Index, Lsn};
 
 /// A run of entries.
@@ -57,13 +58,33 @@ impl LookupSpan {
     }
 }
 
-/// A pointer to an old segment. Entries from `first` on lie in it, up to the next ref or span.
+/// A pointer to an old segment or a sorted file. Entries from `first` on lie in it, up to the next ref or span.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SegmentRef {
     pub(crate) first: Index,
     pub(crate) segment: Lsn,
     /// The boundary before `first`.
     pub(crate) before: Boundary,
+    /// Bytes of its entries, never 0. They are an estimate once it has lost some.
+    pub(crate) bytes: u32,
+}
+
+/// The estimated bytes of `count` entries, if `total` entries have `bytes`.
+pub(crate) fn share(bytes: u32, count: u64, total: u64) -> u32 {
+    let share = u128::from(bytes) * u128::from(count) / u128::from(total.max(1));
+    u32::try_from(share).unwrap_or(u32::MAX).max(RECORD_ALIGN as u32)
+}
+
+/// Consecutive entries that a pass has copied from one file into one sorted file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct CopiedRun {
+    pub(crate) first: Index,
+    pub(crate) last: Index,
+    pub(crate) source: Lsn,
+    pub(crate) bytes: u32,
+    /// The boundaries before `first` and after `last`.
+    pub(crate) before: Boundary,
+    pub(crate) after: Boundary,
 }
 
 /// A run of entries of one generation, starting at `first`.
@@ -78,6 +99,6 @@ pub(crate) struct GenerationRun {
 pub(crate) enum EntryLocation {
     /// In the span at this position of the list.
     Span(usize),
-    /// Somewhere in the segment at `segment`, which also has the entries up to `last`.
+    /// Somewhere in the file at `segment`, which also has the entries up to `last`.
     Segment { segment: Lsn, last: Index },
 }

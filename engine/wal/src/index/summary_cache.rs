@@ -27,7 +27,7 @@ pub(crate) enum Block {
 /// A piece of a summary, in which the spans of one partition are found without decoding the others.
 #[derive(Debug)]
 pub(crate) struct GroupedSpans {
-    pub(crate) bytes: Bytes,
+    bytes: Bytes,
     groups: Box<[(PartitionId, usize)]>,
 }
 
@@ -108,7 +108,7 @@ impl SummaryCache {
         }
     }
 
-    /// Drops the blocks whose position lies in a reclaimed segment.
+    /// Drops the blocks whose position lies in a reclaimed file.
     pub(crate) fn forget(&mut self, base: Lsn, end: Lsn) {
         self.remove_if(|lsn| base <= lsn && lsn < end);
     }

@@ -11,10 +11,11 @@ use crate::index::partition::PartitionLog;
 use crate::index::span::EntryLocation;
 use crate::index::summary_cache::SegmentSpans;
 use crate::options::Options;
-use crate::scan::directory::NamedSegment;
+use crate::scan::directory::WalDirectory;
 use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
 use crate::scan::segment_scan::SegmentScan;
+use crate::segment::name;
 use crate::state::log_state::ReplayedState;
 use std::collections::BTreeMap;
 use tidelog_io::OpenMode;
@@ -62,7 +63,7 @@ impl MissingRun {
 pub(crate) fn judge(
     disk: &mut BlockingDisk<'_>,
     options: &Options,
-    names: &[NamedSegment],
+    directory: &WalDirectory,
     state: &ReplayedState,
     old: Vec<Finding>,
     new: Vec<Finding>,
@@ -70,7 +71,8 @@ pub(crate) fn judge(
 ) -> Result<OldDamage, OpenError> {
     let mut by_segment: BTreeMap<Lsn, Vec<Finding>> = BTreeMap::new();
     let mut findings = Vec::new();
-    let (short, new): (Vec<_>, Vec<_>) = new.into_iter().partition(|f| matches!(f.why, BadWhy::Short { .. }));
+    let (short, new): (Vec<_>, Vec<_>) =
+        new.into_iter().partition(|f| matches!(f.why, BadWhy::Short { .. } | BadWhy::Missing));
     for mut finding in old.into_iter().chain(short) {
         match state.files.holding(finding.lsn) {
             Some((base, _)) => by_segment.entry(base).or_default().push(finding),
@@ -84,14 +86,14 @@ pub(crate) fn judge(
     for end in open_ends {
         if let Some((base, _)) = state.files.holding(end.lsn)
             && !by_segment.contains_key(&base)
-            && !missing(disk, options, names, state, base)?.is_empty()
+            && !missing(disk, options, directory, state, base)?.is_empty()
         {
             by_segment.insert(base, vec![end]);
         }
     }
     let mut damaged = 0;
     for (base, mut invalid) in by_segment {
-        let missing = missing(disk, options, names, state, base)?;
+        let missing = missing(disk, options, directory, state, base)?;
         damaged += missing.iter().map(MissingRun::count).sum::<u64>();
         let mut unnamed: Vec<_> = missing.clone();
         for finding in &mut invalid {
@@ -116,27 +118,29 @@ pub(crate) fn judge(
 fn missing(
     disk: &mut BlockingDisk<'_>,
     options: &Options,
-    names: &[NamedSegment],
+    directory: &WalDirectory,
     state: &ReplayedState,
     base: Lsn,
 ) -> Result<Vec<MissingRun>, OpenError> {
-    let (Some(name), Some(known)) = (names.iter().find(|n| n.base == base), state.files.peek(base)) else {
-        return Ok(Vec::new());
-    };
-    let (file, bytes) = disk.open(&name.path, OpenMode::Read)?;
-    let mut window = ReadAhead::new(file, bytes.min(known.end.0 - base.0));
-    let mut scan =
-        SegmentScan::new(options.store, known.seq, known.epoch, options.cluster_tag, (base, known.end));
-    loop {
-        let (at, len) = scan.extent();
-        let mut bytes = window.view(disk, at.0 - base.0, len)?.to_vec();
-        bytes.resize(len, 0); // the missing part of a short file reads as zeros
-        if len == 0 || !scan.take(&bytes) {
-            break;
+    let Some(known) = state.files.get(base) else { return Ok(Vec::new()) };
+    let mut scan = SegmentScan::new(options, base, known);
+    if directory.has(base) && !name::is_sorted(base) {
+        let (file, bytes) = disk.open(&options.dir.join(name::file(base)), OpenMode::Read)?;
+        let mut window = ReadAhead::new(file, bytes.min(known.end.0 - base.0));
+        loop {
+            let (at, len) = scan.extent();
+            let mut bytes = window.view(disk, at.0 - base.0, len)?.to_vec();
+            bytes.resize(len, 0); // the missing part of a short file reads as zeros
+            if len == 0 || !scan.take(&bytes) {
+                break;
+            }
         }
+        disk.close(file)?;
     }
-    disk.close(file)?;
-    let found = scan.spans();
+    let found = match directory.sorted.contains(&base) {
+        true => super::sorted::whole_entries(disk, options, base, known)?,
+        false => scan.spans(),
+    };
     let mut missing = Vec::new();
     for (partition, log) in state.partitions.iter_from(PartitionId(0)) {
         for (first, last) in live(log, base, known.end) {

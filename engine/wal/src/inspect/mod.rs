@@ -3,12 +3,13 @@
 //! [`walk`] visits segments, batches and records in order, those before the newest checkpoint as well, and
 //! goes on behind damaged ranges. Its report agrees with an opening, because the same code reads the log from
 //! the checkpoint on ([`WalOpener::read`]). For the segments before the checkpoint the index says which damage
-//! counts (`before_checkpoint`).
+//! counts (`before_checkpoint`). The summaries and the sorted files come last (`sorted`).
 //!
 //! On a running node the end moves. A batch that is being written looks torn or suspect; one that looks
 //! damaged is read again before it is reported.
 
 mod before_checkpoint;
+mod sorted;
 
 use crate::error::{BadWhy, Finding, OpenError, Verdict};
 use crate::format::{BatchHeader, Footer, FormatError, SegmentHeader, Span};
@@ -52,7 +53,25 @@ pub enum Item<'a> {
         /// Its footer, if that is good, too.
         footer: Option<&'a Footer>,
     },
-    /// A record of a good batch, padding included.
+    /// A sorted file. Its live entries and the records of its summary follow.
+    SortedFile {
+        /// The file.
+        file: &'a Path,
+        /// Its position.
+        base: Lsn,
+        /// Bytes of its entries.
+        stored_bytes: u64,
+        /// The estimated bytes of its live entries.
+        live_bytes: u64,
+    },
+    /// The summary of a segment. Its records follow.
+    Summary {
+        /// The file.
+        file: &'a Path,
+        /// The base of the segment.
+        segment: Lsn,
+    },
+    /// A record of a good batch, padding included, or of a sorted file or a summary.
     Record {
         /// The file.
         file: &'a Path,
@@ -95,6 +114,8 @@ pub struct Report {
     pub epoch: u64,
     /// Segments of the log.
     pub segments: usize,
+    /// Sorted files with live entries.
+    pub sorted_files: usize,
     /// Good batches.
     pub batches: u64,
     /// Their records, padding included.
@@ -268,14 +289,23 @@ impl InspectWalk<'_> {
         (self.report.checkpoint, self.report.bad_checkpoints) = (checkpoint, bad_checkpoints);
         let state = &judged.state;
         let began = checkpoint.unwrap_or(Lsn(0));
-        let old: Vec<_> = seen.into_iter().filter(|finding| finding.lsn < began).collect();
+        let mut old: Vec<_> = seen.into_iter().filter(|finding| finding.lsn < began).collect();
         match read {
             Ok(read) => {
                 self.report.epoch = read.newest;
                 let left_over = read.chain.left_over.iter().filter_map(|&at| read.sources.get(at));
                 self.report.left_over = left_over.map(|source| source.path.clone()).collect();
-                let (names, ends) = (&directory.names, std::mem::take(&mut self.open_ends));
-                let old_damage = before_checkpoint::judge(disk, &options, names, state, old, findings, ends)?;
+                old.extend(sorted::visit_all(
+                    disk,
+                    &options,
+                    &read.directory,
+                    state,
+                    &mut self.report,
+                    self.visit,
+                )?);
+                let ends = std::mem::take(&mut self.open_ends);
+                let old_damage =
+                    before_checkpoint::judge(disk, &options, &read.directory, state, old, findings, ends)?;
                 self.conclude(state, old_damage, &damaged);
             }
             Err(error @ (OpenError::Io(_) | OpenError::SegmentHeader { .. } | OpenError::Foreign { .. })) => {
@@ -432,8 +462,8 @@ impl InspectWalk<'_> {
             let promised =
                 |span: &Span| span.kind == RecordKind::HardState && state.adopted.contains(&span.partition);
             let open = finding.spans.iter().any(|span| promised(span) || damaged.is_in(span));
-            let old_damage =
-                matches!(finding.why, BadWhy::Short { .. }) || self.report.checkpoint > Some(finding.lsn);
+            let old_damage = matches!(finding.why, BadWhy::Short { .. } | BadWhy::Missing | BadWhy::Plain(_))
+                || self.report.checkpoint > Some(finding.lsn);
             if finding.verdict == Verdict::Damaged && !old_damage && !open {
                 finding.verdict = Verdict::Superseded;
             }

@@ -10,7 +10,7 @@
 //! one.
 
 use crate::error::OpenError;
-use crate::format::{BatchHeader, CheckpointEnd, SegmentHeader};
+use crate::format::{BatchHeader, CheckpointEnd};
 use crate::scan::directory::{NamedSegment, read_header};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
@@ -268,18 +268,4 @@ fn load(
 /// checkpoint, or are left over.
 pub(crate) fn floor(names: &[NamedSegment], at: Lsn) -> usize {
     names.partition_point(|n| n.base < at).saturating_sub(1)
-}
-
-/// A header for a segment that is only known from a checkpoint.
-pub(crate) fn known_header(known: &checkpoint::KnownSegment, like: &SegmentHeader) -> SegmentHeader {
-    SegmentHeader {
-        base: known.base,
-        bytes: known.bytes,
-        segment_seq: known.seq,
-        epoch: known.epoch,
-        prev_epoch_end: Lsn(0),
-        recycled: false,
-        durable: Lsn(0),
-        ..*like
-    }
 }

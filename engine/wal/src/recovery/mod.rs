@@ -2,5 +2,6 @@
 
 pub(crate) mod find_checkpoint;
 pub(crate) mod new_epoch;
+pub(crate) mod old_files;
 pub(crate) mod open;
 pub(crate) mod quarantine;

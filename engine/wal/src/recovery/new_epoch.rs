@@ -76,7 +76,7 @@ impl WalOpener<'_, '_> {
         let headers = || sources.iter().map(|s| s.header);
         let epoch = 1 + headers().map(|h| h.epoch).max().unwrap_or(0);
         self.report.epoch = epoch;
-        let ends = state.files.iter().map(|(_, file)| file.end).chain(headers().map(|h| h.end()));
+        let ends = state.files.segments().map(|(_, file)| file.end).chain(headers().map(|h| h.end()));
         let (full, small) = (self.options.segment_bytes, Options::small_bytes(self.options.batch_bytes_max));
         let mut is_young = self.options.starts_small && headers().all(|header| header.bytes <= small);
         let upcoming = SegmentHeader {
@@ -332,7 +332,7 @@ impl WalOpener<'_, '_> {
         part: &Part,
     ) -> Result<(), OpenError> {
         match &part.what {
-            // Copies get their own markers. Checkpoints and summaries are written afresh when they are next due.
+            // Copies get their own markers. A checkpoint is written afresh when it is next due.
             PieceKind::Control(record) if record.kind == RecordKind::Moved || is_local(record.kind) => Ok(()),
             PieceKind::Control(record) => self.put_control(disk, wal, record),
             // If the payload is damaged, the record carries only its position.

@@ -15,7 +15,7 @@
 //! - *unknown*: the opening ends with an error, and the files stay as they are.
 
 use crate::batch::frozen::BatchLink;
-use crate::error::{BadWhy, Finding, OpenError, Verdict};
+use crate::error::{Finding, OpenError, Verdict};
 use crate::format::BatchHeader;
 use crate::options::Options;
 use crate::recovery::find_checkpoint::{self, CheckpointSearch, LoadedCheckpoint};
@@ -29,13 +29,15 @@ use crate::scan::salvage::{self, SalvagedItem as Part};
 use crate::scan::scanner::{ScanEvent, Scanner, SegmentSource};
 use crate::scan::verdict::verdict;
 use crate::segment::allocator::RESERVED_SEGMENTS;
+use crate::segment::name::is_sorted;
+use crate::segment::table::SegmentFile;
 use crate::state::log_state::{InvalidBatch, ReplayedState};
 use crate::state::replay::Replay;
 use crate::wal::Wal;
 use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
-use tidelog_io::{Completion, Io, IoErrorKind, Op, OpenMode};
+use tidelog_io::{Completion, Io, IoErrorKind, Op};
 use tidelog_types::{Lsn, PartitionId};
 
 /// The report of an opening.
@@ -79,7 +81,7 @@ pub struct RecoveryReport {
 
 /// The newest epoch is rewritten whole if it has at most this many bytes, so that its segment is reclaimed. A start
 /// that adds little then costs no segment. On a full disk the epoch may have one batch more: it has begun with the tail
-/// of its predecessor, which can be too much for compaction.
+/// of its predecessor, which can be too much for a pass.
 const FOLD_BYTES_MAX: u64 = 1 << 20;
 
 /// The result of reading the WAL.
@@ -192,7 +194,7 @@ impl WalOpener<'_, '_> {
             return Err(if newest == 0 { gone() } else { OpenError::Older { dir, found, known } });
         }
         let invalid: BTreeSet<Lsn> = search.damaged.iter().map(|b| b.0).collect();
-        let unknown = self.begin(judged, old, &sources, &chain, search.loaded);
+        let unknown = self.begin(judged, &directory, old, &sources, &chain, search.loaded);
         let search = CheckpointSearch { loaded: None, damaged: search.damaged };
         // Missing spares mean that the disk was full in the last run. Otherwise the first epoch stays in place.
         judged.fold = directory.spares.len() < RESERVED_SEGMENTS;
@@ -200,11 +202,9 @@ impl WalOpener<'_, '_> {
         self.judge(disk, &sources, &chain, judged).map_err(|e| search.attribute_to_checkpoint(&dir, e))?;
         self.report.reading = disk.clock().now.since(began);
         self.report.taken = (newest, judged.window.last().map_or(judged.link.seq, |held| held.link.seq));
-        judged.state.demote(judged.end);
         let read_from = sources.first().map_or(Lsn(0), |s| s.header.base);
-        self.absent(old, read_from, &mut judged.state)?;
-        self.cut_short(disk, old, &mut judged.state)?;
-        self.report.segments = judged.state.files.len();
+        self.check_old_files(disk, &directory, read_from, &mut judged.state.files)?;
+        self.report.segments = judged.state.files.counts().0;
         Ok(ScannedDirectory { directory, sources, chain, newest, invalid, unknown })
     }
 
@@ -220,7 +220,8 @@ impl WalOpener<'_, '_> {
         let ScannedDirectory { directory, sources, chain, newest, invalid, unknown } =
             self.read(disk, &mut judged)?;
         // From here on files change. Leftovers are removed first, because they may be what fills the disk.
-        for path in &directory.unfinished {
+        let summaries = self.adopt_unlisted(disk, &directory, judged.end, &mut judged.state.files)?;
+        for path in directory.unfinished.iter().chain(&summaries) {
             self.remove(disk, path)?;
         }
         // Keep for now the tails that the newest epoch has truncated from older ones. That epoch may be readable but
@@ -278,91 +279,31 @@ impl WalOpener<'_, '_> {
     fn begin(
         &mut self,
         judged: &mut ScanResult,
+        directory: &WalDirectory,
         old: &[NamedSegment],
         sources: &[SegmentSource],
         chain: &EpochChain,
         loaded: Option<LoadedCheckpoint>,
     ) -> Vec<PathBuf> {
-        let mut unknown: Vec<_> = old.to_vec();
-        if let (Some(loaded), Some(like)) = (loaded, sources.first()) {
-            for known in &loaded.content.segments {
-                if known.base < like.header.base {
-                    if !old.iter().any(|name| name.base == known.base) {
-                        judged.state.gone.insert(known.base);
-                    }
-                    let header = find_checkpoint::known_header(known, &like.header);
-                    let path = self.options.dir.join(crate::segment::name::segment(known.base));
-                    judged.state.files.insert(&header, path, None);
+        let state = &mut judged.state;
+        for source in live(sources, chain) {
+            state.files.insert(source.header.base, SegmentFile::of_header(&source.header));
+        }
+        if let (Some(mut loaded), Some(first)) = (loaded, sources.first()) {
+            for (base, file) in std::mem::take(&mut loaded.content.files) {
+                if base >= first.header.base && !is_sorted(base) {
+                    state.files.set_written(file.written);
+                    continue;
                 }
-                unknown.retain(|name| name.base != known.base);
+                if !directory.has(base) {
+                    state.gone.insert(base);
+                }
+                state.files.insert(base, file);
             }
-            for source in live(sources, chain) {
-                judged.state.files.insert(&source.header, source.path.clone(), None);
-            }
-            judged.link = loaded.content.link;
-            judged.end = loaded.kept.at;
-            judged.state.load(loaded.kept, loaded.content, self.replay);
-        } else {
-            for source in live(sources, chain) {
-                judged.state.files.insert(&source.header, source.path.clone(), None);
-            }
+            (judged.link, judged.end) = (loaded.content.link, loaded.kept.at);
+            state.load(loaded.kept, loaded.content, self.replay);
         }
-        unknown.into_iter().map(|name| name.path).collect()
-    }
-
-    /// Forgets old segments that no longer exist. A missing segment without live entries was reclaimed; one with live
-    /// entries is lost, which is an error.
-    fn absent(&self, old: &[NamedSegment], floor: Lsn, state: &mut ReplayedState) -> Result<(), OpenError> {
-        let there: BTreeSet<Lsn> = old.iter().map(|name| name.base).collect();
-        let gone: Vec<_> = state
-            .files
-            .iter()
-            .filter(|(base, _)| *base < floor && !there.contains(base))
-            .map(|(base, file)| (base, file.holds))
-            .collect();
-        for (base, holds) in gone {
-            if holds > 0 {
-                return Err(OpenError::Missing { dir: self.options.dir.clone(), lsn: base });
-            }
-            state.files.remove(base);
-        }
-        Ok(())
-    }
-
-    /// Reports old segments whose files are too short. The missing part counts as damaged, like unreadable bytes. Its
-    /// entries are found to be damaged only when they are read.
-    fn cut_short(
-        &mut self,
-        disk: &mut BlockingDisk<'_>,
-        old: &[NamedSegment],
-        state: &mut ReplayedState,
-    ) -> Result<(), OpenError> {
-        for name in old {
-            let Some(known) = state.files.peek(name.base).filter(|file| file.holds > 0) else { continue };
-            let (expected, epoch) = (known.end.0 - name.base.0, known.epoch);
-            let (file, bytes) = disk.open(&name.path, OpenMode::Read)?;
-            disk.close(file)?;
-            if bytes >= expected {
-                continue;
-            }
-            if let Some(known) = state.files.get(name.base) {
-                known.unfit = true;
-            }
-            let finding = Finding {
-                verdict: Verdict::Damaged,
-                file: name.path.clone(),
-                offset: bytes,
-                lsn: name.base.plus(bytes),
-                epoch,
-                bytes: expected - bytes,
-                why: BadWhy::Short { expected },
-                spans: Vec::new(),
-                quarantined: None,
-            };
-            tracing::error!(%finding, "the WAL is opened without this part of it: the entries that lay there come from other replicas when they are needed, and are lost if there are none");
-            self.report.findings.push(finding);
-        }
-        Ok(())
+        old.iter().filter(|name| state.files.get(name.base).is_none()).map(|name| name.path.clone()).collect()
     }
 
     /// Refuses a segment of another data directory, node or shard.

@@ -11,6 +11,7 @@ use crate::scan::read_ahead::ReadAhead;
 use crate::scan::scanner::{RejectedBatch, ScanEvent, Scanner, SegmentSource};
 use crate::scan::verdict::{Evidence, verdict};
 use crate::segment::name::{self, WalFileName};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use tidelog_io::{IoError, IoErrorKind, OpenMode};
 use tidelog_types::Lsn;
@@ -24,20 +25,33 @@ pub(crate) struct NamedSegment {
 }
 
 /// The files of a WAL directory.
+#[derive(Default)]
 pub(crate) struct WalDirectory {
     /// Ascending by base.
     pub(crate) names: Vec<NamedSegment>,
+    /// The positions of the sorted files, and the segments that have a file with a summary.
+    pub(crate) sorted: BTreeSet<Lsn>,
+    pub(crate) summaries: BTreeSet<Lsn>,
     pub(crate) spares: Vec<u64>,
     pub(crate) unfinished: Vec<PathBuf>,
 }
 
+impl WalDirectory {
+    /// Whether the segment or the sorted file at `base` exists.
+    pub(crate) fn has(&self, base: Lsn) -> bool {
+        self.sorted.contains(&base) || self.names.binary_search_by_key(&base, |name| name.base).is_ok()
+    }
+}
+
 /// Lists a directory. No file is opened: an old segment's name says all that opening needs of it.
 pub(crate) fn survey(disk: &mut BlockingDisk<'_>, dir: &Path) -> Result<WalDirectory, OpenError> {
-    let mut directory = WalDirectory { names: Vec::new(), spares: Vec::new(), unfinished: Vec::new() };
+    let mut directory = WalDirectory::default();
     for name in disk.list(dir)? {
         let path = dir.join(&name);
         match name::parse(&name) {
             WalFileName::Segment(base) => directory.names.push(NamedSegment { base, path }),
+            WalFileName::Summary(base) => _ = directory.summaries.insert(base),
+            WalFileName::Sorted(base) => _ = directory.sorted.insert(base),
             WalFileName::Spare(number) => directory.spares.push(number),
             WalFileName::Unfinished => directory.unfinished.push(path),
             WalFileName::Other => {}

@@ -1,4 +1,4 @@
-//! Scanning a whole segment for its entries, when its summary is damaged.
+//! Scanning a whole segment or sorted file for its entries, when its summary is damaged.
 //!
 //! The segment is read batch by batch, or page by page after a read error. From an invalid batch, the entries that its
 //! footer names are salvaged as in an opening. Pages that hold no batch of the segment are skipped. Their entries are
@@ -7,8 +7,12 @@
 use crate::format::{BATCHES_START, BatchHeader, Boundary};
 use crate::index::partition::{PartitionLog, SegmentRefCounts};
 use crate::index::summary_cache::SegmentSpans;
+use crate::options::Options;
+use crate::scan::record_walk::RecordWalk;
 use crate::scan::salvage::{PieceKind, salvaged};
 use crate::scan::scanner::{check_records, footer_of, records_of};
+use crate::segment::name::is_sorted;
+use crate::segment::table::SegmentFile;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{FixedMap, Incarnation, Lsn, PartitionId, Position, RecordHeader, RecordKind};
 
@@ -31,26 +35,28 @@ pub(crate) struct SegmentScan {
     cluster: u32,
     at: Lsn,
     end: Lsn,
+    /// The walk over a sorted file, which has no batches.
+    records: Option<RecordWalk>,
     /// The pages read so far, while the extent at `at` is read page by page after a read error.
     pages: Option<Vec<u8>>,
     found: FixedMap<PartitionId, PartitionLog>,
 }
 
 impl SegmentScan {
-    pub(crate) fn new(
-        store: Incarnation,
-        seq: u64,
-        epoch: u64,
-        cluster: u32,
-        (base, end): (Lsn, Lsn),
-    ) -> SegmentScan {
-        let (at, found) = (base.plus(BATCHES_START), FixedMap::default());
-        SegmentScan { store, seq, epoch, cluster, at, end, pages: None, found }
-    }
-
-    /// A scan of an empty range.
-    pub(crate) fn empty() -> SegmentScan {
-        SegmentScan::new(Incarnation(0), 0, 0, 0, (Lsn(0), Lsn(0)))
+    /// A scan of the file at `base`.
+    pub(crate) fn new(options: &Options, base: Lsn, file: &SegmentFile) -> SegmentScan {
+        let records = is_sorted(base).then(|| RecordWalk::new(base, file.written));
+        SegmentScan {
+            store: options.store,
+            seq: file.seq,
+            epoch: file.epoch,
+            cluster: options.cluster_tag,
+            at: if records.is_some() { base } else { base.plus(BATCHES_START) },
+            end: file.end,
+            records,
+            pages: None,
+            found: FixedMap::default(),
+        }
     }
 
     /// The length of the extent at `at`, which is at most the maximum batch size.
@@ -87,6 +93,20 @@ impl SegmentScan {
     }
 
     fn walk(&mut self, bytes: &[u8]) {
+        let Some(mut walk) = self.records.take() else { return self.walk_batches(bytes) };
+        // A span grows only over adjacent records, because a damaged one may lie between others.
+        let mut end = Lsn(0);
+        walk.take(bytes, |lsn, record, _| {
+            let is_adjacent = std::mem::replace(&mut end, lsn.plus(record.record_bytes() as u64)) == lsn;
+            let is_last = |log: &PartitionLog| log.spans.iter().rev().take(1).any(|span| span.end() == lsn);
+            let grows = is_adjacent && self.found.get(&record.partition).is_some_and(is_last);
+            self.entry(record, lsn, if grows { Lsn(0) } else { Lsn(u64::MAX) }, true);
+        });
+        self.at = walk.extent(0).map_or(self.end, |(at, _)| at);
+        self.records = Some(walk);
+    }
+
+    fn walk_batches(&mut self, bytes: &[u8]) {
         let start = self.at;
         loop {
             let from = (self.at.0 - start.0) as usize; // within the extent
@@ -189,7 +209,7 @@ impl SegmentScan {
     }
 
     /// The spans that the scan found.
-    pub(crate) fn spans(self) -> SegmentSpans {
-        self.found.into_iter().map(|(id, log)| (id, log.spans.into())).collect()
+    pub(crate) fn spans(&mut self) -> SegmentSpans {
+        self.found.drain().map(|(id, log)| (id, log.spans.into())).collect()
     }
 }

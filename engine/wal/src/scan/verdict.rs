@@ -36,10 +36,7 @@ pub(crate) struct Evidence {
 /// Whether a record of this kind can be lost without harm: a hint, or data that an opening verifies by itself and can
 /// do without.
 const fn is_dispensable(kind: RecordKind) -> bool {
-    matches!(
-        kind,
-        RecordKind::HighWater | RecordKind::CheckpointChunk | RecordKind::CheckpointEnd | RecordKind::Summary
-    )
+    matches!(kind, RecordKind::HighWater | RecordKind::CheckpointChunk | RecordKind::CheckpointEnd)
 }
 
 /// Derives the verdict from the evidence about an invalid batch. `docs/formats/batch.md` has the table.

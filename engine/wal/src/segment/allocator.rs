@@ -42,12 +42,11 @@ const ROLLS_PATIENT: usize = 8;
 /// With fewer segments ready, a new one is created even if a reclaimed one is expected, so that the roll after next
 /// does not wait.
 const READY_MIN: usize = 2;
-/// Surplus spares are kept for as many rolls as happen between two reclaims. Their limit is `SURPLUS_MIN`, or one in
-/// `SURPLUS_PART` of the WAL's segments if that is more.
+/// Surplus spares are kept for as many rolls as happen between two reclaims. Their limit is `SURPLUS_MIN`, or half of
+/// the WAL's segments and of its budget if that is more: a pass frees that many at once.
 const SURPLUS_MIN: usize = 4;
-const SURPLUS_PART: usize = 8;
 /// The absolute limit on surplus spares.
-pub(crate) const SURPLUS_MAX: usize = 16;
+pub(crate) const SURPLUS_MAX: usize = 32;
 /// Maximum pause between two writes of zeros.
 const REST_MAX: Duration = Duration::from_millis(200);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -77,13 +76,24 @@ pub(crate) struct Spare {
     pub(crate) recycled: bool,
 }
 
-/// A reclaimed segment.
+/// A reclaimed file.
 #[derive(Debug)]
 pub(crate) struct ReclaimedSegment {
     pub(crate) path: PathBuf,
     pub(crate) file: Option<FileId>,
-    /// Whether its length is that of new segments.
+    /// Whether it may become a spare.
     pub(crate) fits: bool,
+}
+
+/// The facts about the WAL and its disk that decide how many spares there are.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Pressure {
+    /// The number of segments in the WAL, up to its budget.
+    pub(crate) live: usize,
+    /// Whether space is tight. Then no surplus is kept, and no reclaimed segment is waited for.
+    pub(crate) tight: bool,
+    /// The number of ready segments that is kept in any case.
+    pub(crate) least: usize,
 }
 
 #[derive(Debug)]
@@ -200,10 +210,9 @@ pub(crate) struct SegmentAllocator {
     rolls: usize,
     /// The recent number of rolls between two reclaims.
     burst: usize,
-    /// The number of segments in the WAL.
-    live: usize,
-    /// Whether space is short. Then no surplus is kept, and no reclaimed segment is waited for.
-    tight: bool,
+    pressure: Pressure,
+    /// Reclaimed summaries. Their removal need not be durable.
+    discarded: Vec<(PathBuf, Option<FileId>)>,
     job: Option<AllocatorJob>,
     /// Whether the job's operation is under way, and since when.
     running: bool,
@@ -242,8 +251,8 @@ impl SegmentAllocator {
             returned: VecDeque::new(),
             rolls: ROLLS_PATIENT,
             burst: 0,
-            live: 0,
-            tight: false,
+            pressure: Pressure::default(),
+            discarded: Vec::new(),
             job: None,
             running: false,
             began: Monotonic::default(),
@@ -254,6 +263,10 @@ impl SegmentAllocator {
             backoff: BACKOFF_MIN,
             zeros: None,
         }
+    }
+
+    pub(crate) fn pool(&self) -> BufferPool {
+        self.pool.clone()
     }
 
     /// Records that a batch was written, and that the epoch is in use and durable up to `durable`.
@@ -320,7 +333,8 @@ impl SegmentAllocator {
     /// The files that are open.
     pub(crate) fn files(&self) -> impl Iterator<Item = FileId> {
         let job = self.job.as_ref().and_then(|job| self.leftovers(job).1);
-        let returned = self.returned.iter().filter_map(|r| r.file);
+        let returned =
+            self.returned.iter().filter_map(|r| r.file).chain(self.discarded.iter().filter_map(|d| d.1));
         self.free.iter().map(|s| s.file).chain(self.next.iter().map(|s| s.file)).chain(returned).chain(job)
     }
 
@@ -333,27 +347,74 @@ impl SegmentAllocator {
         self.returned.push_back(returned);
     }
 
-    /// Sets the number of segments in the WAL, and whether space is short.
-    pub(crate) fn set_pressure(&mut self, live: usize, tight: bool) {
-        (self.live, self.tight) = (live, tight);
+    /// Accepts a file that is only removed.
+    pub(crate) fn discard(&mut self, path: PathBuf, file: Option<FileId>) {
+        self.discarded.push((path, file));
+    }
+
+    /// The number of reclaimed files that wait for their jobs.
+    pub(crate) fn backlog(&self) -> usize {
+        self.returned.len() + self.discarded.len()
+    }
+
+    /// Whether a reclaimed file has not given its space back yet.
+    pub(crate) fn is_recycling(&self) -> bool {
+        use AllocatorJob::{
+            CloseReturned, DropReturned, NameReturned, OpenReturned, SyncDropped, SyncReturned,
+        };
+        !self.returned.is_empty()
+            || matches!(
+                self.job,
+                Some(
+                    CloseReturned { .. }
+                        | NameReturned { .. }
+                        | SyncReturned { .. }
+                        | OpenReturned { .. }
+                        | DropReturned { .. }
+                        | SyncDropped { .. }
+                )
+            )
+    }
+
+    pub(crate) const fn set_pressure(&mut self, pressure: Pressure) {
+        self.pressure = pressure;
     }
 
     /// Whether no job pauses, and [`Self::set_pressure`] has been told these values.
-    pub(crate) fn may_rest(&self, live: usize, tight: bool) -> bool {
-        (self.running || self.job.is_none()) && (self.live, self.tight) == (live, tight)
+    pub(crate) fn may_rest(&self, pressure: Pressure) -> bool {
+        (self.running || self.job.is_none()) && self.pressure == pressure
+    }
+
+    /// The number of ready segments without a surplus.
+    fn usual(&self) -> usize {
+        self.pressure.least.max(self.spares + 1)
     }
 
     /// The number of ready segments at which no further one is created.
     fn wanted(&self) -> usize {
-        let waits = self.rolls < ROLLS_PATIENT && !self.tight && self.retry.is_none();
-        if waits { READY_MIN } else { self.spares + 1 }
+        let waits = self.rolls < ROLLS_PATIENT && !self.pressure.tight && self.retry.is_none();
+        if waits { READY_MIN.max(self.pressure.least) } else { self.usual() }
     }
 
     /// The number of ready segments at which reclaimed ones are removed.
     fn kept(&self) -> usize {
-        let most = (self.live / SURPLUS_PART).clamp(SURPLUS_MIN, SURPLUS_MAX);
-        let surplus = if self.tight { 0 } else { self.burst.min(most) };
-        self.spares + 1 + surplus
+        let most = (self.pressure.live / 2).clamp(SURPLUS_MIN, SURPLUS_MAX);
+        self.usual() + if self.pressure.tight { 0 } else { self.burst.min(most) }
+    }
+
+    /// Whether more segments are ready than a WAL without traffic needs.
+    pub(crate) fn has_surplus(&self) -> bool {
+        self.ready() > self.usual()
+    }
+
+    /// Removes the surplus, and keeps none until the WAL rolls again.
+    pub(crate) fn drop_surplus(&mut self) {
+        (self.burst, self.rolls) = (0, 0);
+        while self.has_surplus()
+            && let Some(Spare { file, path, .. }) = self.free.pop_back()
+        {
+            self.returned.push_back(ReclaimedSegment { path, file: Some(file), fits: false });
+        }
     }
 
     /// Takes the next segment, which then has to be replaced.
@@ -397,8 +458,18 @@ impl SegmentAllocator {
             self.upcoming.segment_seq += 1;
             return Some(AllocatorJob::Claim { spare, header });
         }
-        if let Some(returned) = self.returned.pop_front() {
+        // Removing the files of a large log takes long, and the next roll does not wait for it.
+        let is_starved = self.ready() < READY_MIN && self.retry.is_none();
+        if let Some(at) = self.returned.iter().position(|returned| returned.fits || !is_starved)
+            && let Some(returned) = self.returned.remove(at)
+        {
             return Some(self.take_back(returned));
+        }
+        if !is_starved && let Some((path, file)) = self.discarded.pop() {
+            return Some(match file {
+                Some(file) => AllocatorJob::CloseDiscarded { file, path },
+                None => AllocatorJob::RemoveDiscarded { path },
+            });
         }
         let missing = self.ready() < self.wanted();
         // Reclaimed segments may have replaced the missing spare. A retry that stayed due would keep the shard awake.
@@ -465,7 +536,7 @@ impl SegmentAllocator {
                 Op::Rename { from: at(name::filling(*number)), to: at(name::spare(*number)) }
             }
             AllocatorJob::Claim { spare, header } => {
-                Op::Rename { from: spare.path.clone(), to: at(name::heading(header.base)) }
+                Op::Rename { from: spare.path.clone(), to: at(name::unfinished(header.base)) }
             }
             AllocatorJob::Head { file, header } => {
                 let mut pages = self.pool.take(2 * PAGE_BYTES);
@@ -477,7 +548,7 @@ impl SegmentAllocator {
                 Op::WriteDurable { file: *file, offset: 0, data: vec![pages.freeze()] }
             }
             AllocatorJob::NameHeaded { header, .. } => {
-                Op::Rename { from: at(name::heading(header.base)), to: at(name::segment(header.base)) }
+                Op::Rename { from: at(name::unfinished(header.base)), to: at(name::file(header.base)) }
             }
             AllocatorJob::NameReturned { number, path } => {
                 Op::Rename { from: path.clone(), to: at(name::spare(*number)) }
@@ -515,10 +586,10 @@ impl SegmentAllocator {
             }
             AllocatorJob::Claim { spare, .. } => (spare.path.clone(), Some(spare.file)),
             AllocatorJob::Head { file, header } | AllocatorJob::NameHeaded { file, header } => {
-                (self.dir.join(name::heading(header.base)), Some(*file))
+                (self.dir.join(name::unfinished(header.base)), Some(*file))
             }
             AllocatorJob::SyncSegmentName { file, header } => {
-                (self.dir.join(name::segment(header.base)), Some(*file))
+                (self.dir.join(name::file(header.base)), Some(*file))
             }
             AllocatorJob::NameReturned { path, .. } => (path.clone(), None),
             AllocatorJob::SyncReturned { number } | AllocatorJob::OpenReturned { number } => {
@@ -553,6 +624,10 @@ impl SegmentAllocator {
                     tracing::debug!(dir = %self.dir.display(), ?way, "segments cannot be prepared in this way");
                     self.preparation.note_refused(way);
                     self.job = Some(self.prepare(number, file));
+                    return JobOutcome::On;
+                }
+                // The file was missing.
+                AllocatorJob::DropReturned { .. } if error.kind == IoErrorKind::NotFound => {
                     return JobOutcome::On;
                 }
                 job => return self.failed(&job, error, now),
@@ -606,7 +681,7 @@ impl SegmentAllocator {
             AllocatorJob::Head { file, header } => Some(AllocatorJob::NameHeaded { file, header }),
             AllocatorJob::NameHeaded { file, header } => Some(AllocatorJob::SyncSegmentName { file, header }),
             AllocatorJob::SyncSegmentName { file, header } => {
-                self.next = Some(Segment { file, path: self.dir.join(name::segment(header.base)), header });
+                self.next = Some(Segment { file, path: self.dir.join(name::file(header.base)), header });
                 None
             }
             AllocatorJob::CloseDiscarded { path, .. } => Some(AllocatorJob::RemoveDiscarded { path }),

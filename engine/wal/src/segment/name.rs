@@ -1,15 +1,43 @@
-//! Names of files in a WAL directory.
+//! Names and positions of the files in a WAL directory.
+//!
+//! One number names any byte. The positions of segments come first, then those of their summaries, and then those of
+//! sorted files.
 
 use tidelog_types::Lsn;
 
 /// The directory for copies of suspect batches.
 pub(crate) const QUARANTINE: &str = "quarantine";
 
+/// The distance from a segment's position to that of its summary.
+const SUMMARIES_START: u64 = 1 << 61;
+/// The position of the first sorted file.
+pub(crate) const SORTED_START: Lsn = Lsn(1 << 62);
+
+/// Whether a position lies in a sorted file.
+#[inline]
+pub(crate) const fn is_sorted(lsn: Lsn) -> bool {
+    lsn.0 >= SORTED_START.0
+}
+
+/// The position of the file with the summary of the segment at `base`.
+pub(crate) const fn summary_of(base: Lsn) -> Lsn {
+    Lsn(base.0 | SUMMARIES_START)
+}
+
+/// The segment of the summary at `base`, or `base` itself for any other file.
+pub(crate) const fn owner(base: Lsn) -> Lsn {
+    if is_sorted(base) { base } else { Lsn(base.0 & !SUMMARIES_START) }
+}
+
 /// The kind of file that a name denotes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WalFileName {
     /// A segment, by its base.
     Segment(Lsn),
+    /// The summary of the segment with this base.
+    Summary(Lsn),
+    /// A sorted file, by its position.
+    Sorted(Lsn),
     /// A finished spare, by its number.
     Spare(u64),
     /// A file whose preparation did not finish. It holds nothing of value.
@@ -18,8 +46,14 @@ pub(crate) enum WalFileName {
     Other,
 }
 
-pub(crate) fn segment(base: Lsn) -> String {
-    format!("{:016x}.wal", base.0)
+/// The segment, summary or sorted file at a position.
+pub(crate) fn file(base: Lsn) -> String {
+    let extension = match () {
+        () if is_sorted(base) => "sorted",
+        () if owner(base) != base => "summary",
+        () => "wal",
+    };
+    format!("{:016x}.{extension}", owner(base).0)
 }
 
 pub(crate) fn spare(number: u64) -> String {
@@ -31,31 +65,24 @@ pub(crate) fn filling(number: u64) -> String {
     format!("free-{number}.tmp")
 }
 
-/// A segment whose header is being written.
-pub(crate) fn heading(base: Lsn) -> String {
+/// The file at a position while it is written. For a segment that is its header.
+pub(crate) fn unfinished(base: Lsn) -> String {
     format!("{:016x}.tmp", base.0)
 }
 
 /// Parses a file name.
 pub(crate) fn parse(name: &str) -> WalFileName {
-    let is_base = |stem: &str| stem.len() == 16 && stem.bytes().all(|b| b.is_ascii_hexdigit());
-    let number = |stem: &str| stem.strip_prefix("free-").and_then(|n| n.parse::<u64>().ok());
-    if let Some(stem) = name.strip_suffix(".wal") {
-        if let Some(n) = number(stem) {
-            return WalFileName::Spare(n);
-        }
-        if is_base(stem)
-            && let Ok(base) = u64::from_str_radix(stem, 16)
-            && segment(Lsn(base)) == name
-        {
-            return WalFileName::Segment(Lsn(base));
-        }
-    } else if let Some(stem) = name.strip_suffix(".tmp")
-        && (number(stem).is_some() || is_base(stem))
-    {
-        return WalFileName::Unfinished;
+    let Some((stem, extension)) = name.split_once('.') else { return WalFileName::Other };
+    let number = stem.strip_prefix("free-").and_then(|n| n.parse::<u64>().ok());
+    let base = u64::from_str_radix(stem, 16).ok().filter(|base| format!("{base:016x}") == stem).map(Lsn);
+    match (extension, number, base) {
+        ("wal", Some(number), _) => WalFileName::Spare(number),
+        ("wal", _, Some(base)) if file(base) == name => WalFileName::Segment(base),
+        ("summary", _, Some(base)) if file(summary_of(base)) == name => WalFileName::Summary(base),
+        ("sorted", _, Some(base)) if is_sorted(base) && base.0 >> 63 == 0 => WalFileName::Sorted(base),
+        ("tmp", Some(_), _) | ("tmp", _, Some(_)) => WalFileName::Unfinished,
+        _ => WalFileName::Other,
     }
-    WalFileName::Other
 }
 
 #[cfg(test)]
@@ -64,10 +91,12 @@ mod tests {
 
     #[test]
     fn names_come_back_and_others_are_left_alone() {
-        assert_eq!(parse(&segment(Lsn(0xabc000))), WalFileName::Segment(Lsn(0xabc000)));
+        assert_eq!(parse(&file(Lsn(0xabc000))), WalFileName::Segment(Lsn(0xabc000)));
+        assert_eq!(parse(&file(summary_of(Lsn(0xabc000)))), WalFileName::Summary(Lsn(0xabc000)));
+        assert_eq!(parse(&file(SORTED_START)), WalFileName::Sorted(SORTED_START));
         assert_eq!(parse(&spare(12)), WalFileName::Spare(12));
         assert_eq!(parse(&filling(12)), WalFileName::Unfinished);
-        assert_eq!(parse(&heading(Lsn(4096))), WalFileName::Unfinished);
+        assert_eq!(parse(&unfinished(Lsn(4096))), WalFileName::Unfinished);
         for other in ["LOCK", "quarantine", "ABCDEF0123456789.wal", "1.wal", "free-.wal", "x.tmp", ""] {
             assert_eq!(parse(other), WalFileName::Other, "{other}");
         }

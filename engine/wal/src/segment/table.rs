@@ -1,21 +1,18 @@
-//! The table of the WAL's segments: the file of each, its readers, its live entries, and the location of its summary.
+//! The table of the WAL's segments and sorted files: the live entries of each, and the location of its summary.
 //!
-//! The table is ordered by position, and has gaps where segments were reclaimed. A segment's `holds` counts the spans and refs into it;
-//! the table does not know which they are.
+//! The table is ordered by position, and has gaps where files were reclaimed. A file's `holds` counts the spans and refs
+//! into it; the table does not know which they are.
 
 use crate::format::{PieceStart, SegmentHeader};
 use crate::index::partition::SegmentRefCounts;
-use crate::segment::usage::SegmentUsage;
+use crate::index::span::SegmentRef;
+use crate::segment::contents::{Contents, Health, Totals};
+use crate::segment::name::{self, SORTED_START, is_sorted};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::PathBuf;
-use tidelog_io::FileId;
 use tidelog_types::Lsn;
+use tidelog_types::record::record_bytes;
 
-/// Maximum segments kept open, including the active one but not those that are being read. Cold ones are closed, and
-/// reopened by the next read.
-pub(crate) const FILES_OPEN_MAX: usize = 16;
-
-/// A record of a segment's summary: its first span and its location.
+/// A record of a summary: its first span and its location.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SummaryPiece {
     pub(crate) first: PieceStart,
@@ -24,93 +21,135 @@ pub(crate) struct SummaryPiece {
     pub(crate) len: u32,
 }
 
-/// The bookkeeping of one segment.
-#[derive(Clone, Debug)]
+impl SummaryPiece {
+    /// Locates pieces that lie back to back from `start` on.
+    pub(crate) fn all(start: Lsn, pieces: impl Iterator<Item = (PieceStart, u32)>) -> Box<[SummaryPiece]> {
+        let mut lsn = start;
+        let locate = |(first, len)| {
+            let piece = SummaryPiece { first, lsn, len };
+            lsn = piece.end();
+            piece
+        };
+        pieces.map(locate).collect()
+    }
+
+    pub(crate) const fn end(&self) -> Lsn {
+        Lsn(self.lsn.0.saturating_add(record_bytes(self.len as usize, false) as u64))
+    }
+}
+
+/// The bookkeeping of one segment or sorted file.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct SegmentFile {
-    pub(crate) path: PathBuf,
     pub(crate) end: Lsn,
-    /// The end of its batches. The next segment says so too, but may have been reclaimed.
+    /// The end of a segment's batches, or of a sorted file's entries.
     pub(crate) written: Lsn,
+    /// The number of a segment, or 0 for a sorted file.
     pub(crate) seq: u64,
     pub(crate) epoch: u64,
-    pub(crate) file: Option<FileId>,
-    /// Reads in flight.
-    pub(crate) users: u32,
     /// Spans and refs into it.
     pub(crate) holds: u64,
+    /// A checkpoint before this position needs the file, even if it has no live entries now.
+    pub(crate) needed_until: Lsn,
     /// Whether part of the file was unreadable. Such a file is not recycled, because an unreadable page after the WAL's
     /// end would look like one that may have been acknowledged.
     pub(crate) unfit: bool,
-    /// The pieces of its durable summary, in order, or `None` while its spans are in memory. It changes only
-    /// through [`SegmentTable::set_summary`].
-    pub(crate) summary: Option<Vec<SummaryPiece>>,
-    /// The number of pieces of other segments' summaries that lie in it.
-    pub(crate) hosted: u32,
-    /// The batch since which nothing needs it. That batch must be durable before the segment is reclaimed.
+    /// The pieces of its durable summary, in order, or `None` while its spans are in memory. There are none if no
+    /// summary could be written.
+    pub(crate) summary: Option<Box<[SummaryPiece]>>,
+    /// The batch since which nothing needs it. That batch must be durable before the file is reclaimed.
     pub(crate) unused_since: Option<u64>,
-    pub(crate) usage: SegmentUsage,
-    used: u64,
+    /// It changes only through [`SegmentTable::change`].
+    pub(crate) contents: Contents,
 }
 
-/// All segments of the WAL, a bounded number of them open.
-#[derive(Debug, Default)]
-pub(crate) struct SegmentTable {
-    by_base: BTreeMap<Lsn, SegmentFile>,
-    /// The segments without holds.
-    dead: BTreeSet<Lsn>,
-    clock: u64,
-    open: usize,
-    /// The number of holds released so far.
-    release_hold: u64,
-    /// See [`Self::removals`].
-    removals: u64,
-    /// Bytes of all segments.
-    bytes: u64,
-    /// Segments whose spans are in memory, oldest first, the active one last.
-    resident: VecDeque<Lsn>,
-}
-
-impl SegmentTable {
-    pub(crate) fn insert(&mut self, header: &SegmentHeader, path: PathBuf, file: Option<FileId>) {
-        self.open += usize::from(file.is_some());
-        let segment = SegmentFile {
-            path,
+impl SegmentFile {
+    /// A segment without batches.
+    pub(crate) fn of_header(header: &SegmentHeader) -> SegmentFile {
+        SegmentFile {
             end: header.end(),
             written: header.start(),
             seq: header.segment_seq,
             epoch: header.epoch,
-            file,
-            users: 0,
-            holds: 0,
-            unfit: false,
-            summary: None,
-            hosted: 0,
-            unused_since: None,
-            usage: SegmentUsage::default(),
-            used: self.clock,
-        };
-        self.bytes += header.bytes;
-        self.by_base.insert(header.base, segment);
-        self.dead.insert(header.base);
+            // An opening starts in the segment that holds the checkpoint's position, even if that is at its very end.
+            needed_until: header.end().plus(1),
+            ..SegmentFile::default()
+        }
+    }
+
+    /// The position at which the summary of this file at `base` begins.
+    pub(crate) const fn summary_start(&self, base: Lsn) -> Lsn {
+        if is_sorted(base) { self.written } else { name::summary_of(base) }
+    }
+}
+
+/// All segments and sorted files of the WAL.
+#[derive(Debug, Default)]
+pub(crate) struct SegmentTable {
+    /// The segments are apart from the sorted files, so that an append finds the newest one without a search.
+    segments: BTreeMap<Lsn, SegmentFile>,
+    sorted: BTreeMap<Lsn, SegmentFile>,
+    /// The positions of sorted files that were ever used, in bytes from [`SORTED_START`].
+    sorted_used: u64,
+    /// The files without holds.
+    dead: BTreeSet<Lsn>,
+    /// The files that a pass may have to copy.
+    candidates: BTreeSet<Lsn>,
+    totals: Totals,
+    /// Bytes of all files.
+    bytes: u64,
+    /// Segments whose spans are in memory, oldest first, the active one last.
+    resident: VecDeque<Lsn>,
+    version: TableVersion,
+}
+
+/// Counts of a table's changes. A choice of sources stays right while they stay the same.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct TableVersion {
+    /// Files that got a summary, or were removed.
+    pub(crate) files: u64,
+    pub(crate) contents: u64,
+}
+
+impl SegmentTable {
+    const fn map(&self, lsn: Lsn) -> &BTreeMap<Lsn, SegmentFile> {
+        if is_sorted(lsn) { &self.sorted } else { &self.segments }
+    }
+
+    const fn map_mut(&mut self, lsn: Lsn) -> &mut BTreeMap<Lsn, SegmentFile> {
+        if is_sorted(lsn) { &mut self.sorted } else { &mut self.segments }
+    }
+
+    /// Adds a file that nothing holds yet.
+    pub(crate) fn insert(&mut self, base: Lsn, file: SegmentFile) {
+        self.bytes += file.end.0 - base.0;
+        self.map_mut(base).insert(base, file);
+        self.dead.insert(base);
     }
 
     /// Adds the new active segment.
-    pub(crate) fn begin(&mut self, header: &SegmentHeader, path: PathBuf, file: FileId) {
-        self.insert(header, path, Some(file));
+    pub(crate) fn begin(&mut self, header: &SegmentHeader) {
+        self.insert(header.base, SegmentFile::of_header(header));
         self.resident.push_back(header.base);
     }
 
-    /// Takes over the segments of a replayed WAL, none of which is in this table yet. Those before `end` without a
+    /// Takes over the files of a replayed WAL, which precede this table's segments. Those before `end` without a
     /// summary have their spans in memory.
     pub(crate) fn adopt(&mut self, replayed: SegmentTable, end: Lsn) {
-        let resident = replayed.iter().filter(|(base, file)| *base < end && file.summary.is_none());
-        let mut resident: VecDeque<_> = resident.map(|(base, _)| base).collect();
-        resident.append(&mut self.resident);
-        self.resident = resident;
-        self.open += replayed.open;
-        self.bytes += replayed.bytes;
-        self.by_base.extend(replayed.by_base);
-        self.dead.extend(replayed.dead);
+        let own = std::mem::replace(self, replayed);
+        let resident = self.segments().filter(|(base, file)| *base < end && file.summary.is_none());
+        self.resident = resident.map(|(base, _)| base).chain(own.resident).collect();
+        own.segments.into_iter().for_each(|(base, file)| self.insert(base, file));
+    }
+
+    /// The position of the next sorted file.
+    pub(crate) const fn next_sorted(&self) -> Lsn {
+        SORTED_START.plus(self.sorted_used)
+    }
+
+    /// Marks the positions of sorted files before `end` as used.
+    pub(crate) fn use_sorted_until(&mut self, end: Lsn) {
+        self.sorted_used = self.sorted_used.max(end.0.saturating_sub(SORTED_START.0));
     }
 
     /// Segments whose spans are in memory, oldest first, the active one last.
@@ -123,147 +162,121 @@ impl SegmentTable {
         self.resident.retain(|b| *b != base);
     }
 
-    /// Forgets a segment.
+    /// Forgets a file that nothing holds.
     pub(crate) fn remove(&mut self, base: Lsn) -> Option<SegmentFile> {
-        self.set_summary(base, None);
-        let removed = self.by_base.remove(&base)?;
+        let removed = self.map_mut(base).remove(&base)?;
+        assert_eq!(removed.holds, 0, "a file with live entries stays");
         self.dead.remove(&base);
-        self.open -= usize::from(removed.file.is_some());
         self.bytes -= removed.end.0 - base.0;
+        self.version.files += 1;
         self.release(base);
         Some(removed)
     }
 
-    /// Bytes of all segments.
-    pub(crate) fn bytes(&self) -> u64 {
+    /// Bytes of all files.
+    pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.by_base.len()
+    #[inline]
+    pub(crate) const fn totals(&self) -> Totals {
+        self.totals
+    }
+
+    pub(crate) const fn version(&self) -> TableVersion {
+        self.version
+    }
+
+    /// The numbers of segments and of sorted files.
+    #[inline]
+    pub(crate) fn counts(&self) -> (usize, usize) {
+        (self.segments.len(), self.sorted.len())
     }
 
     /// All segments, ascending.
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (Lsn, &SegmentFile)> {
-        self.by_base.iter().map(|(base, file)| (*base, file))
+    pub(crate) fn segments(&self) -> impl Iterator<Item = (Lsn, &SegmentFile)> {
+        self.segments.iter().map(|(base, file)| (*base, file))
     }
 
-    /// Whether any segment before `end` has no live entries.
-    pub(crate) fn has_dead(&self, end: Lsn) -> bool {
-        self.dead.first().is_some_and(|base| *base < end)
+    /// The files from `first` on, ascending. The sorted files come last.
+    pub(crate) fn iter_from(&self, first: Lsn) -> impl Iterator<Item = (Lsn, &SegmentFile)> {
+        self.segments.range(first..).chain(self.sorted.range(first..)).map(|(base, file)| (*base, file))
     }
 
-    /// The segments before `end` without live entries, ascending.
-    pub(crate) fn dead(&self, end: Lsn) -> impl DoubleEndedIterator<Item = (Lsn, &SegmentFile)> {
-        self.dead.range(..end).filter_map(|base| Some((*base, self.by_base.get(base)?)))
+    /// The files without live entries, except the segments from `active` on.
+    pub(crate) fn dead(&self, active: Lsn) -> impl Iterator<Item = (Lsn, &SegmentFile)> {
+        let dead = self.dead.range(..active).chain(self.dead.range(SORTED_START..));
+        dead.filter_map(|base| Some((*base, self.get(*base)?)))
     }
 
-    /// Replaces the summary of the segment at `base`, and counts its pieces in the segments where they lie.
-    pub(crate) fn set_summary(&mut self, base: Lsn, summary: Option<Vec<SummaryPiece>>) {
-        let Some(file) = self.by_base.get_mut(&base) else { return };
-        let old = std::mem::replace(&mut file.summary, summary.clone());
-        for (pieces, change) in [(old, -1), (summary, 1)] {
-            for piece in pieces.iter().flatten() {
-                if let Some(host) = self.holding(piece.lsn).and_then(|(host, _)| self.by_base.get_mut(&host))
-                {
-                    host.hosted = host.hosted.saturating_add_signed(change);
-                }
-            }
+    /// The files that a pass may have to copy, ascending.
+    pub(crate) fn candidates(&self) -> impl Iterator<Item = (Lsn, Contents)> {
+        self.candidates.iter().filter_map(|base| Some((*base, self.get(*base)?.contents)))
+    }
+
+    /// Gives the segment at `base` its summary. Its refs follow.
+    pub(crate) fn set_summary(&mut self, base: Lsn, summary: Box<[SummaryPiece]>, contents: Contents) {
+        self.version.files += 1;
+        self.release(base);
+        if let Some(file) = self.get_mut(base) {
+            file.summary = Some(summary);
+        }
+        self.change(base, |old| {
+            *old = Contents { health: old.health, stored: old.stored.max(contents.stored), ..contents }
+        });
+    }
+
+    /// Changes the contents of the file at `base`.
+    pub(crate) fn change(&mut self, base: Lsn, change: impl FnOnce(&mut Contents)) {
+        let Some(file) = self.get_mut(base) else { return };
+        let old = file.contents;
+        change(&mut file.contents);
+        let new = file.contents;
+        self.totals.replace(old.totals(), new.totals());
+        self.version.contents += u64::from(new != old);
+        match (old.is_candidate(), new.is_candidate()) {
+            (false, true) => _ = self.candidates.insert(base),
+            (true, false) => _ = self.candidates.remove(&base),
+            _ => {}
         }
     }
 
-    /// The segments with live entries that have a piece of their summary in `base .. end`.
-    pub(crate) fn summarised_in(&self, base: Lsn, end: Lsn) -> impl Iterator<Item = Lsn> {
-        let inside = move |piece: &SummaryPiece| base <= piece.lsn && piece.lsn < end;
-        let found =
-            self.iter().filter(move |(_, file)| file.holds > 0 && file.summary.iter().flatten().any(inside));
-        found.map(|(owner, _)| owner)
+    /// Notes that a reader has found the file at `base`, or its summary, damaged or missing.
+    pub(crate) fn note_damage(&mut self, base: Lsn, health: Health) {
+        self.change(base, |contents| {
+            if matches!(contents.health, Health::Whole | Health::Damaged) {
+                contents.health = health;
+            }
+        });
+        self.get_mut(base).into_iter().for_each(|file| file.unfit = true);
     }
 
     /// Records that the batches of a segment end at `end`.
     #[inline]
     pub(crate) fn set_written(&mut self, end: Lsn) {
-        change_at(&mut self.by_base, Lsn(end.0.saturating_sub(1)), |base, file| {
+        change_at(&mut self.segments, Lsn(end.0.saturating_sub(1)), |base, file| {
             if base < end && end <= file.end {
                 file.written = end;
             }
         });
     }
 
-    pub(crate) fn usage(&mut self, base: Lsn) -> Option<&mut SegmentUsage> {
-        self.by_base.get_mut(&base).map(|file| &mut file.usage)
-    }
-
-    /// The segment that holds `lsn`, as (base, end).
+    /// The file that holds `lsn`, as (base, end).
     pub(crate) fn holding(&self, lsn: Lsn) -> Option<(Lsn, Lsn)> {
-        let (base, file) = self.by_base.range(..=lsn).next_back()?;
+        let (base, file) = self.map(lsn).range(..=lsn).next_back()?;
         (lsn < file.end).then_some((*base, file.end))
     }
 
-    pub(crate) fn peek(&self, base: Lsn) -> Option<&SegmentFile> {
-        self.by_base.get(&base)
+    pub(crate) fn get(&self, base: Lsn) -> Option<&SegmentFile> {
+        self.map(base).get(&base)
     }
 
-    /// Returns the segment at `base`, and marks it as recently used.
-    pub(crate) fn get(&mut self, base: Lsn) -> Option<&mut SegmentFile> {
-        self.clock += 1;
-        let clock = self.clock;
-        let entry = self.by_base.get_mut(&base)?;
-        entry.used = clock;
-        Some(entry)
-    }
-
-    /// Notes that `base` is open now.
-    pub(crate) fn opened(&mut self, base: Lsn, file: FileId) {
-        if let Some(entry) = self.by_base.get_mut(&base) {
-            entry.file = Some(file);
-            self.open += 1;
-        }
-    }
-
-    /// The number of holds released so far. Anything derived from a segment's holds is stale once this has risen.
-    pub(crate) fn released_holds(&self) -> u64 {
-        self.release_hold
-    }
-
-    /// Notes that entries may have been truncated, trimmed or moved.
-    pub(crate) fn note_removal(&mut self) {
-        self.removals += 1;
-    }
-
-    /// The number of noted removals. While it stays the same, so do the live bytes of each segment but the active one.
-    pub(crate) fn removals(&self) -> u64 {
-        self.removals
-    }
-
-    /// Whether too many files are open.
-    pub(crate) const fn has_surplus(&self) -> bool {
-        self.open > FILES_OPEN_MAX
-    }
-
-    /// Picks a file to close if too many are open: the least recently used one before `keep`.
-    pub(crate) fn surplus(&mut self, keep: Lsn) -> Option<FileId> {
-        if !self.has_surplus() {
-            return None;
-        }
-        let oldest = self
-            .by_base
-            .range_mut(..keep)
-            .map(|(_, f)| f)
-            .filter(|f| f.file.is_some() && f.users == 0)
-            .min_by_key(|f| f.used)?;
-        self.open -= 1;
-        oldest.file.take()
-    }
-
-    /// Takes every open file, for the caller to close.
-    pub(crate) fn close_all(&mut self) -> Vec<FileId> {
-        self.open = 0;
-        self.by_base.values_mut().filter_map(|f| f.file.take()).collect()
+    pub(crate) fn get_mut(&mut self, base: Lsn) -> Option<&mut SegmentFile> {
+        self.map_mut(base).get_mut(&base)
     }
 }
 
-/// Changes the last segment that begins at or before `lsn`. That is mostly the newest one, which needs no search.
+/// Changes the last file that begins at or before `lsn`. That is mostly the newest one, which needs no search.
 #[inline(always)]
 fn change_at(by_base: &mut BTreeMap<Lsn, SegmentFile>, lsn: Lsn, change: impl FnOnce(Lsn, &mut SegmentFile)) {
     let found = match by_base.last_entry() {
@@ -278,7 +291,7 @@ fn change_at(by_base: &mut BTreeMap<Lsn, SegmentFile>, lsn: Lsn, change: impl Fn
 impl SegmentRefCounts for SegmentTable {
     #[inline]
     fn hold(&mut self, lsn: Lsn) {
-        change_at(&mut self.by_base, lsn, |base, file| {
+        change_at(if is_sorted(lsn) { &mut self.sorted } else { &mut self.segments }, lsn, |base, file| {
             file.holds += 1;
             if file.holds == 1 {
                 self.dead.remove(&base);
@@ -287,13 +300,25 @@ impl SegmentRefCounts for SegmentTable {
     }
 
     fn release_hold(&mut self, lsn: Lsn) {
-        if let Some((base, file)) = self.by_base.range_mut(..=lsn).next_back() {
+        if let Some((&base, file)) = self.map_mut(lsn).range_mut(..=lsn).next_back() {
             assert!(file.holds > 0, "a segment is let go as often as it was held");
             file.holds -= 1;
-            self.release_hold += 1;
             if file.holds == 0 {
-                self.dead.insert(*base);
+                self.dead.insert(base);
             }
         }
+    }
+
+    fn add_ref(&mut self, new: &SegmentRef, is_estimated: bool) {
+        self.hold(new.segment);
+        self.change(new.segment, |contents| {
+            contents.live += u64::from(new.bytes);
+            contents.is_estimated |= is_estimated;
+        });
+    }
+
+    fn remove_ref(&mut self, old: &SegmentRef) {
+        self.change(old.segment, |contents| contents.live -= u64::from(old.bytes));
+        self.release_hold(old.segment);
     }
 }

@@ -4,15 +4,13 @@
 //! records before it is an error and is never repaired. Batches are judged before they are replayed.
 
 use crate::error::OpenError;
-use crate::format::{
-    BatchHeader, Boundary, CheckpointEnd, FormatError, PieceStart, SummaryHead, visit_summary,
-};
+use crate::format::{BatchHeader, Boundary, CheckpointEnd, FormatError};
 use crate::index::partition::SegmentRefCounts;
 use crate::index::partitions::PartitionIndexes;
 use crate::index::span::EntryLocation;
 use crate::scan::salvage::{LostEntries, PieceKind, SalvagedItem as Part, damaged_range};
 use crate::scan::scanner::{SegmentSource, records_of};
-use crate::segment::table::{SegmentTable, SummaryPiece};
+use crate::segment::table::SegmentTable;
 use crate::state::checkpoint::CheckpointContent;
 use crate::state::checkpoint::StoredCheckpoint;
 use crate::state::replay::Replay;
@@ -37,9 +35,9 @@ fn intact_payload(payload: &[u8]) -> Option<&[u8]> {
     (!payload.is_empty()).then_some(payload)
 }
 
-/// Whether records of this kind are parts of checkpoints or summaries.
+/// Whether records of this kind are parts of checkpoints.
 pub(crate) fn is_local(kind: RecordKind) -> bool {
-    matches!(kind, RecordKind::CheckpointChunk | RecordKind::CheckpointEnd | RecordKind::Summary)
+    matches!(kind, RecordKind::CheckpointChunk | RecordKind::CheckpointEnd)
 }
 
 /// The replayed state.
@@ -55,14 +53,12 @@ pub(crate) struct ReplayedState {
     ends: BTreeMap<Lsn, StoredCheckpoint>,
     /// Partitions whose hard state or marks are known only from the spans of an invalid batch.
     pub(crate) adopted: BTreeSet<PartitionId>,
-    /// Segments that the checkpoint lists but that have no file. They were reclaimed or lost.
+    /// Files that the checkpoint lists but that do not exist. They were reclaimed or lost.
     pub(crate) gone: BTreeSet<Lsn>,
-    /// The pieces of summaries seen so far, by the segment that they summarise.
-    pieces: BTreeMap<Lsn, BTreeMap<u32, (SummaryPiece, SummaryHead)>>,
 }
 
 impl ReplayedState {
-    /// Loads a checkpoint, whose segments must be in `files` already.
+    /// Loads a checkpoint, whose files must be in `files` already.
     pub(crate) fn load(
         &mut self,
         kept: StoredCheckpoint,
@@ -73,16 +69,16 @@ impl ReplayedState {
         self.catalog_mark = content.catalog_mark;
         self.ends.insert(kept.batch, kept);
         self.ends.extend(content.older.map(|k| (k.batch, k)));
-        for segment in content.segments {
-            self.files.set_written(segment.written);
-            self.files.set_summary(segment.base, segment.summary);
-        }
+        self.files.use_sorted_until(content.next_sorted);
         for (id, mut log, state) in content.partitions {
             log.spans.iter().for_each(|s| self.files.hold(s.lsn));
-            log.refs.iter().for_each(|r| self.files.hold(r.segment));
+            log.refs.iter().for_each(|r| self.files.add_ref(r, false));
             log.trim(log.low_water, &mut self.files);
             replay.checkpoint(id, &state);
             self.partitions.insert(id, log);
+        }
+        for base in Vec::from_iter(self.files.iter_from(Lsn(0)).map(|(base, _)| base)) {
+            self.files.change(base, |contents| contents.is_estimated = contents.live < contents.stored);
         }
     }
 
@@ -95,26 +91,6 @@ impl ReplayedState {
         match (good(self.named.0), good(self.named.1)) {
             (Some(newest), older) => (Some(newest), older),
             (None, older) => (older, None),
-        }
-    }
-
-    /// Replaces spans by refs for the segments whose whole summary lies before `end`. A second summary replaces the
-    /// first, which was damaged.
-    pub(crate) fn demote(&mut self, end: Lsn) {
-        for (base, pieces) in std::mem::take(&mut self.pieces) {
-            let complete =
-                pieces.values().all(|(piece, head)| piece.lsn < end && head.pieces as usize == pieces.len());
-            let Some(file) = self.files.get(base).filter(|_| complete) else {
-                continue;
-            };
-            if pieces.values().any(|(_, head)| head.segment_seq != file.seq) {
-                continue;
-            }
-            let end = file.end;
-            self.files.set_summary(base, Some(pieces.into_values().map(|(piece, _)| piece).collect()));
-            for log in self.partitions.iter_mut() {
-                log.demote(base, end, &mut self.files);
-            }
         }
     }
 
@@ -146,10 +122,7 @@ impl ReplayedState {
                 continue;
             }
             let at = (source.path.as_path(), source.offset(batch.lsn) + offset as u64);
-            if self
-                .local(batch.lsn, offset, &record, payload)
-                .map_err(|error| undecoded(at, &record, &error))?
-            {
+            if self.local(batch.lsn, &record, payload).map_err(|error| undecoded(at, &record, &error))? {
                 continue;
             }
             if record.kind == RecordKind::Moved {
@@ -406,7 +379,7 @@ impl ReplayedState {
                     let lost = LostEntries { first, last, generation, suspect, kind: *kind };
                     replay.damaged(partition, lost);
                 }
-                // Checkpoints and summaries are written again later. Losing one only costs more reading.
+                // A checkpoint is written again later. Losing one only costs more reading.
                 PieceKind::Control(record) if is_local(record.kind) => {}
                 PieceKind::Control(record) | PieceKind::Base { record, .. } => {
                     if !matches!(
@@ -431,13 +404,7 @@ impl ReplayedState {
     }
 
     /// Replays a record that concerns no partition. Returns `false` for any other record.
-    fn local(
-        &mut self,
-        batch: Lsn,
-        offset: usize,
-        record: &RecordHeader,
-        payload: &[u8],
-    ) -> Result<bool, FormatError> {
+    fn local(&mut self, batch: Lsn, record: &RecordHeader, payload: &[u8]) -> Result<bool, FormatError> {
         match record.kind {
             RecordKind::CheckpointChunk => Ok(true),
             RecordKind::CheckpointEnd => {
@@ -445,35 +412,18 @@ impl ReplayedState {
                 self.ends.insert(batch, StoredCheckpoint { at: end.at, batch, bytes: end.bytes });
                 Ok(true)
             }
-            RecordKind::Summary => {
-                let mut first = None;
-                let head = visit_summary(payload, &mut |partition, span| {
-                    first.get_or_insert(PieceStart::of(partition, &span));
-                })?;
-                let lsn = batch.plus(offset as u64);
-                let first = first.unwrap_or_default();
-                let piece = SummaryPiece { first, lsn, len: record.payload_len };
-                let pieces = self.pieces.entry(head.base).or_default();
-                if head.piece == 0 {
-                    // A new summary of this segment replaces the earlier one.
-                    pieces.clear();
-                }
-                pieces.insert(head.piece, (piece, head));
-                Ok(true)
-            }
             _ => Ok(false),
         }
     }
 }
 
-/// Returns the error for a checkpoint end or a summary that cannot be decoded. It lies at `offset` of `file`.
+/// Returns the error for a checkpoint end that cannot be decoded. It lies at `offset` of `file`.
 fn undecoded((file, offset): (&Path, u64), record: &RecordHeader, error: &FormatError) -> OpenError {
     let (file, RecordHeader { kind, partition, index, .. }) = (file.to_path_buf(), *record);
     if error.is_newer() {
         return OpenError::Newer { file, offset, what: format!("a record of kind {kind:?}: {error}") };
     }
-    let what =
-        if kind == RecordKind::Summary { "not a segment's summary" } else { "not the end of a checkpoint" };
+    let what = "not the end of a checkpoint";
     OpenError::Inconsistent { file, offset, partition, index, what }
 }
 
@@ -482,15 +432,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_summary_or_checkpoint_end_of_a_newer_format_is_not_an_inconsistency() {
-        for kind in [RecordKind::Summary, RecordKind::CheckpointEnd] {
-            let record = RecordHeader::new(kind, PartitionId(0));
-            let replayed = |payload: &[u8]| {
-                let error = ReplayedState::default().local(Lsn(0), 0, &record, payload).unwrap_err();
-                undecoded((Path::new("segment"), 0), &record, &error)
-            };
-            assert!(matches!(replayed(&[0x7f; 128]), OpenError::Newer { .. }), "{kind:?}");
-            assert!(matches!(replayed(&[]), OpenError::Inconsistent { .. }), "{kind:?}");
-        }
+    fn a_checkpoint_end_of_a_newer_format_is_not_an_inconsistency() {
+        let record = RecordHeader::new(RecordKind::CheckpointEnd, PartitionId(0));
+        let replayed = |payload: &[u8]| {
+            let error = ReplayedState::default().local(Lsn(0), &record, payload).unwrap_err();
+            undecoded((Path::new("segment"), 0), &record, &error)
+        };
+        assert!(matches!(replayed(&[0x7f; 128]), OpenError::Newer { .. }));
+        assert!(matches!(replayed(&[]), OpenError::Inconsistent { .. }));
     }
 }

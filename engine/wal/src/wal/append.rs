@@ -95,7 +95,7 @@ impl Wal {
         let core = &mut self.core;
         assert!(header.kind.is_entry(), "only entries are appended");
         let class = class_of(header.kind, shape.payload);
-        core.admit_entries(class)?;
+        core.admit_entries(class, header.partition)?;
         let plan = core.place(std::iter::once(shape), 1, class)?;
         let log = core.partitions.of(header.partition);
         follows(log, header.position(), header.prev_generation);
@@ -181,7 +181,7 @@ impl Wal {
         });
         // Entries without payload may use the batch's reserve, within the same bound as all control records.
         let class = if bare { RecordClass::Control } else { class };
-        core.admit_entries(class)?;
+        core.admit_entries(class, partition)?;
         let mut runs = 1;
         for pair in metas.windows(2) {
             runs += usize::from(pair[0].position.generation != pair[1].position.generation);
@@ -423,7 +423,6 @@ impl Wal {
         if self.knows(partition) {
             self.append_unticketed(RecordHeader::new(RecordKind::Forget, partition), &[])?;
             self.core.partitions.forget(partition, &mut self.core.files);
-            self.core.files.note_removal();
         }
         Ok(())
     }
@@ -547,9 +546,6 @@ impl Wal {
         let plan = core.place(shapes, 1 + usize::from(also.is_some()), RecordClass::Control)?;
         let log = core.partitions.of(header.partition);
         change(log, &mut core.files);
-        if !matches!(header.kind, RecordKind::HardState | RecordKind::SnapshotMark) {
-            core.files.note_removal();
-        }
         core.growing.begin(plan);
         core.growing.put_local(header, payload);
         if let Some(also) = also {

@@ -29,7 +29,7 @@ impl Wal {
         end: Lsn,
         read: u64,
     ) -> Vec<Lsn> {
-        let behind = state.files.iter().map(|(base, _)| base).filter(|base| *base >= end).collect();
+        let behind = state.files.segments().map(|(base, _)| base).filter(|base| *base >= end).collect();
         self.checkpoints.restore(newest, older, self.core.growing.lsn, read);
         (self.core.partitions, self.core.catalog_mark) = (state.partitions, state.catalog_mark);
         self.core.files.adopt(state.files, end);
@@ -44,8 +44,7 @@ impl Wal {
 
     /// Files that the log has open.
     pub(crate) fn open_files(&self) -> impl Iterator<Item = FileId> {
-        let written = self.core.files.iter().filter_map(|(_, segment)| segment.file);
-        self.core.segments.files().chain(written)
+        self.core.segments.files().chain(self.core.open.files())
     }
 
     /// Moves on to the next segment, if it is ready; otherwise returns the position where it should begin.
@@ -199,8 +198,6 @@ impl Wal {
 
     /// Forgets the segment at `base`, whose records were rewritten, and returns its path.
     pub(crate) fn drop_segment(&mut self, base: Lsn) -> Option<PathBuf> {
-        let file = self.core.files.remove(base)?;
-        assert_eq!(file.holds, 0, "what lies behind the WAL's end was written again");
-        Some(file.path)
+        self.core.files.remove(base).map(|_| self.core.path_of(base))
     }
 }

@@ -1,7 +1,7 @@
 //! Housekeeping: all work of a turn that no append waits for.
 //!
-//! A pass runs after the submission of the turn's batch. If it leaves no work under way, it begins a [`Rest`]. Builds
-//! with debug assertions run the skipped passes too, and assert that they do nothing.
+//! A round runs after the submission of the turn's batch. If it leaves no work under way, it begins a [`Rest`]. Builds
+//! with debug assertions run the skipped rounds too, and assert that they do nothing.
 
 use super::background::reclaim;
 use super::rest::Rest;
@@ -10,7 +10,7 @@ use tidelog_io::Io;
 use tidelog_types::Monotonic;
 
 impl Wal {
-    /// Runs a pass, unless the WAL has failed.
+    /// Runs a round, unless the WAL has failed.
     #[cold]
     pub(super) fn keep_house(&mut self, io: &mut dyn Io, save: Option<&mut SaveCallback<'_>>) {
         if self.core.failed {
@@ -22,43 +22,44 @@ impl Wal {
             {
                 self.checkpoints.begin(&mut self.core, save);
             }
+        }
+        self.checkpoints.encode(&self.core);
+        if self.core.growing.is_empty() {
             // Background work goes to the front of the next batch, because there might never be room after bulk data.
             self.put_background();
             if self.may_submit() && !self.core.growing.is_empty() {
                 self.submit(io, 0);
             }
         }
-        self.update_fullness();
-        self.summaries.release_spans(&mut self.core);
         self.checkpoints.verify(&mut self.core, io);
-        self.read_for_compaction(io);
-        self.reclaim_segments();
+        self.update_fullness();
+        self.keep_files(io);
+        self.update_fullness();
         self.core.close_cold(io);
         self.make_segments(io);
         self.read_for_scrubber(io);
         self.scrubber.write_headers(&mut self.core, io);
-        self.read_for_summary(io);
         self.core.rest = if self.may_rest() { self.next_rest() } else { Rest::default() };
     }
 
     /// Whether no work waits for the next turn, or for a batch.
     fn may_rest(&self) -> bool {
         let core = &self.core;
-        self.compaction.may_rest()
+        self.sorter.may_rest()
             && self.checkpoints.may_rest()
-            && self.summaries.may_rest(&core.files)
+            && self.summaries.may_rest(core)
             && self.scrubber.may_rest(&self.checkpoints)
-            && core.segments.may_rest(core.files.len(), core.is_tight())
+            && core.segments.may_rest(core.pressure())
             && core.space.may_rest()
             && core.turns.may_rest()
-            && !core.files.has_surplus()
+            && !core.open.has_surplus()
             && !reclaim::has_candidate(core, &self.checkpoints)
     }
 
     fn next_rest(&self) -> Rest {
         let (core, lsn) = (&self.core, self.core.growing.lsn);
         let (idle_deadline, busy_deadline) = (self.timers(true), self.timers(false));
-        let until = Monotonic::earliest([idle_deadline, self.compaction.check_at(core)]);
+        let until = Monotonic::earliest([idle_deadline, self.checkpoints.due_at(core)]);
         let mut until_lsn = self.checkpoints.due_from(core);
         if lsn == core.active.header.start() {
             // A checkpoint may wait for the first batch of a segment.
@@ -74,7 +75,9 @@ impl Wal {
     fn timers(&self, idle: bool) -> Option<Monotonic> {
         let core = &self.core;
         Monotonic::earliest([
-            self.compaction.next_at(core).filter(|_| idle),
+            self.files_deadline(),
+            // Only a caller that saves can begin a checkpoint, so one that is overdue asks for no turn.
+            self.checkpoints.due_at(core).filter(|at| *at > core.clock.now),
             core.segments.retry_at(),
             self.scrubber.next_at(core, idle, self.reader.is_busy()),
             core.space.refusal_deadline(core.clock.now),
@@ -97,7 +100,7 @@ impl Wal {
         Monotonic::earliest([self.marker_deadline(), self.timers(idle)])
     }
 
-    /// Runs a pass during a rest, and asserts that it does nothing.
+    /// Runs a round during a rest, and asserts that it does nothing.
     pub(super) fn check_rest(&mut self, io: &mut dyn Io, save: Option<&mut SaveCallback<'_>>) {
         let effects = |wal: &Wal| {
             let core = &wal.core;

@@ -6,7 +6,7 @@
 //!
 //! [`Wal`] has the public calls and the order of a turn. Its core (`wal_core`) is the state that all parts
 //! need. Each other mechanism has its own private state and is handed the core: reads (`read`), checkpoints,
-//! summaries, compaction and reclaiming (`background`), scrubbing (`scrub`). `housekeeping` runs them when they have work.
+//! summaries, sorting and reclaiming (`background`), scrubbing (`scrub`). `housekeeping` runs them when they have work.
 
 pub(crate) mod append;
 pub(crate) mod background;
@@ -33,9 +33,10 @@ use crate::event::{CloseOutcome, Stats, WalEvent};
 use crate::format::FLAG_MARKER;
 use crate::options::Options;
 use crate::segment::allocator::{JobOutcome, Segment, SegmentAllocator};
+use crate::segment::file_writer::FileWriter;
 use background::checkpoint::Checkpoints;
-use background::compaction::Compaction;
 use background::reclaim;
+use background::sort::Sorter;
 use background::summary::Summaries;
 use core::time::Duration;
 use hints::Hints;
@@ -64,7 +65,7 @@ pub struct Wal {
     reader: WalReader,
     checkpoints: Checkpoints,
     summaries: Summaries,
-    compaction: Compaction,
+    sorter: Sorter,
     scrubber: Scrubber,
     /// Whether everything before the end is proven.
     proven: bool,
@@ -83,12 +84,13 @@ impl Wal {
         link: BatchLink,
         clock: Clock,
     ) -> Wal {
+        let writer = || FileWriter::new(options.dir.clone(), segments.pool());
         Wal {
             hints: Hints::new(clock.now),
             reader: WalReader::new(options.cache_bytes_max),
             checkpoints: Checkpoints::default(),
-            summaries: Summaries::default(),
-            compaction: Compaction::default(),
+            summaries: Summaries::new(writer()),
+            sorter: Sorter::new(writer(), clock.now),
             scrubber: Scrubber::new(clock.now),
             proven: false,
             marker_at: clock.now,
@@ -215,9 +217,16 @@ impl Wal {
     }
 
     /// Counters and gauges.
+    #[inline]
     pub fn stats(&self) -> Stats {
+        let ((segments, sorted_files), totals) = (self.core.files.counts(), self.core.files.totals());
         Stats {
-            segments: self.core.files.len(),
+            segments,
+            sorted_files,
+            is_passing: self.sorter.is_passing(),
+            live_bytes: totals.live,
+            garbage_bytes: totals.garbage,
+            unsorted_bytes: totals.unsorted,
             spares: self.core.segments.ready(),
             in_flight: self.core.writes.len(),
             reads: self.reader.in_flight(),
@@ -253,6 +262,18 @@ impl Wal {
                     self.opened_for_read(io, *job, result);
                     self.resume_reads(io);
                 }
+                PendingOp::ReadExtent(read, extent) => {
+                    self.extent_read(io, read, extent, result);
+                    self.resume_reads(io);
+                }
+                PendingOp::WriteSummary => {
+                    let written = self.summaries.written(&mut self.core, io, result);
+                    self.check_written(written);
+                }
+                PendingOp::WriteSorted => {
+                    let written = self.sorter.written(&mut self.core, io, result);
+                    self.check_written(written);
+                }
                 PendingOp::Verify => {
                     if self.checkpoints.verified(&mut self.core, io, result) {
                         // A batch has to name the checkpoint, also if there is no traffic.
@@ -267,6 +288,15 @@ impl Wal {
         }
         if !self.core.events.is_empty() {
             events.append(&mut self.core.events);
+        }
+    }
+
+    #[cold]
+    fn check_written(&mut self, written: Result<(), WalError>) {
+        if let Err(error) = written
+            && !self.core.failed
+        {
+            self.fail(error);
         }
     }
 
@@ -322,7 +352,7 @@ impl Wal {
                 self.write_marker(io);
             }
             self.update_fullness();
-            self.reclaim_segments();
+            self.reclaim_files();
             self.make_segments(io);
         }
         events.append(&mut self.core.events);
@@ -417,8 +447,8 @@ impl Wal {
         if let Some(reads) = self.core.operations.abandon_reads() {
             tracing::warn!(reads, "reads that do not end are left to the disk");
         }
-        let files: Vec<_> =
-            self.core.files.close_all().into_iter().chain(self.core.segments.files()).collect();
+        let mut files = self.core.open.close_all();
+        files.extend(self.core.segments.files().chain(self.summaries.files()).chain(self.sorter.files()));
         for file in files {
             self.core.submit(io, PendingOp::Closing, Op::CloseFile { file });
         }
@@ -489,7 +519,7 @@ impl Wal {
         let op = self.register(&extent, pages, pieces);
         let (seq, bytes, now) = (extent.link.seq, extent.bytes, self.core.clock.now);
         if self.core.writes.submitted(&extent, tickets, now) {
-            self.compaction.note_traffic(bytes, now);
+            self.sorter.note_traffic(bytes, now);
         }
         self.proven = flags & FLAG_MARKER != 0;
         self.check_segment(io);
@@ -563,7 +593,7 @@ impl Wal {
                 error.kind = IoErrorKind::NoSpace;
             }
             let base = core.files.holding(lsn).map_or(lsn, |(base, _)| base);
-            let file = core.files.get(base).map(|f| f.path.clone()).unwrap_or_default();
+            let file = core.path_of(base);
             return self.fail(WalError { file, offset: lsn.0 - base.0, what: "writing a batch", error });
         }
         if !core.writes.succeeded(seq, core.clock.now) {
@@ -586,9 +616,6 @@ impl Wal {
         core.segments.note_durable(core.durable);
         if !core.has_background_room(RecordClass::Bulk) && !core.is_tight() {
             core.slow.note_no_segment();
-        }
-        if self.summaries.is_writing() && self.summaries.settle(core) {
-            self.scrubber.note_rewritten();
         }
         if self.core.is_idle() {
             self.marker_at = self.marker_time();

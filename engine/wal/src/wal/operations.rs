@@ -3,6 +3,7 @@
 use super::read::job::{ReadJob, ReadPurpose};
 use super::slow::SlowCause;
 use tidelog_io::{FileId, IoTag};
+use tidelog_types::Lsn;
 
 /// The kind of an operation, which decides how its completion is handled.
 #[derive(Debug)]
@@ -14,6 +15,12 @@ pub(super) enum PendingOp {
     /// A job is large, and each batch moves a value of this type.
     Read(Box<ReadJob>),
     OpenForRead(Box<ReadJob>),
+    /// One of several extents of the read with this number.
+    ReadExtent(u64, Lsn),
+    /// A step of writing a segment's summary.
+    WriteSummary,
+    /// A step of writing sorted files.
+    WriteSorted,
     /// The read-back of a part of a checkpoint.
     Verify,
     /// The opening of a segment whose header has a damaged copy.
@@ -32,13 +39,14 @@ impl PendingOp {
             PendingOp::Batch(_) | PendingOp::Check(_) | PendingOp::Closing => return None,
             PendingOp::Making if filling => SlowCause::ZeroFill,
             PendingOp::Making => SlowCause::Roll,
-            PendingOp::Verify => SlowCause::Checkpoint,
+            PendingOp::Verify | PendingOp::WriteSummary => SlowCause::Checkpoint,
+            PendingOp::WriteSorted => SlowCause::Sorting,
+            PendingOp::ReadExtent(..) => SlowCause::Read,
             PendingOp::OpenHeader | PendingOp::WriteHeader => SlowCause::Scrub,
             PendingOp::Read(job) | PendingOp::OpenForRead(job) => match job.purpose {
                 ReadPurpose::Caller => SlowCause::Read,
-                ReadPurpose::Move | ReadPurpose::Measure => SlowCause::Compaction,
+                ReadPurpose::Sort => SlowCause::Sorting,
                 ReadPurpose::Scrub => SlowCause::Scrub,
-                ReadPurpose::Summary => SlowCause::Checkpoint,
             },
         })
     }
@@ -47,7 +55,11 @@ impl PendingOp {
     const fn is_read(&self) -> bool {
         matches!(
             self,
-            PendingOp::Read(_) | PendingOp::OpenForRead(_) | PendingOp::Verify | PendingOp::Check(_)
+            PendingOp::Read(_)
+                | PendingOp::OpenForRead(_)
+                | PendingOp::ReadExtent(..)
+                | PendingOp::Verify
+                | PendingOp::Check(_)
         )
     }
 }

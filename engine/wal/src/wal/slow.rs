@@ -28,8 +28,8 @@ pub enum SlowCause {
     Roll,
     /// A checkpoint or the summary of a segment was written or read.
     Checkpoint,
-    /// Compaction read or moved entries.
-    Compaction,
+    /// A pass read its sources or wrote sorted files.
+    Sorting,
     /// Scrubbing read or repaired a segment.
     Scrub,
     /// Entries were read from the disk for a client or a peer.
@@ -45,7 +45,7 @@ impl SlowCause {
         Self::ZeroFill,
         Self::Roll,
         Self::Checkpoint,
-        Self::Compaction,
+        Self::Sorting,
         Self::Scrub,
         Self::Read,
         Self::Device,
@@ -59,7 +59,7 @@ impl SlowCause {
             Self::ZeroFill => "zero_fill",
             Self::Roll => "roll",
             Self::Checkpoint => "checkpoint",
-            Self::Compaction => "compaction",
+            Self::Sorting => "sorting",
             Self::Scrub => "scrub",
             Self::Read => "read",
             Self::Device => "device",

@@ -1,23 +1,33 @@
 //! Disk space: which segments the WAL reserves for control records, and when it refuses entries.
 //!
-//! A disk counts as full when no further segment could be created and only two prepared segments are left. They are
-//! reserved: one for control records or the next opening, and one for the opening after that. Until then entries go
-//! into the rest of the active segment. When space is short, the WAL reclaims segments sooner, and an entry rolls to
-//! another segment only if two prepared ones remain, because it is not known yet whether a further one can be created.
+//! A disk counts as full when no further segment could be created and only the *reserve* of prepared segments is left:
+//! - one for control records or the next opening, and one for the opening after that;
+//! - up to two for passes, which fill them to free others;
+//! - room for the checkpoints that free space, if they exceed the rest of the active segment.
+//!
+//! Until then entries go into the rest of the active segment. Space is *short* some time before that: the reserve is
+//! prepared, and passes no longer wait for young entries to be trimmed. When it is *tight*, files are reclaimed at once,
+//! and an entry rolls to another segment only if the reserve remains.
 //!
 //! The WAL does not query the file system itself. The caller does, and reports the result ([`Wal::note_space`]).
 
 use super::Wal;
+use super::background::sort::output::RANGES_MAX;
 use super::wal_core::WalCore;
 use crate::event::WalEvent;
 use crate::options::Options;
-use crate::segment::allocator::{RESERVED_SEGMENTS, SURPLUS_MAX};
-use crate::segment::table::FILES_OPEN_MAX;
+use crate::segment::allocator::{Pressure, RESERVED_SEGMENTS, SURPLUS_MAX};
+use crate::segment::open_files::FILES_OPEN_MAX;
 use tidelog_io::Space;
 use tidelog_types::Monotonic;
 
 /// On a full disk, one part in this many of the last segment open to entries is left for work that frees space.
 const OWN_PART: u64 = 4;
+/// Maximum segments that are reserved for passes. A smaller WAL has one for every `SEGMENTS_PER_PASS_SPARE` of its own.
+const PASS_SPARES_MAX: u64 = 2;
+const SEGMENTS_PER_PASS_SPARE: u64 = 4;
+/// The number of checkpoints for which room is reserved: the two that free space, and one that is under way.
+const CHECKPOINTS_RESERVED: u64 = 3;
 
 impl Options {
     /// The minimum disk space for the WAL to accept entries: the active segment, the next one, and the reserved ones.
@@ -29,7 +39,9 @@ impl Options {
     pub const fn files_open_max(&self) -> usize {
         let spares = if self.spares > RESERVED_SEGMENTS { self.spares } else { RESERVED_SEGMENTS };
         // The next segment, the spares with their surplus, the one being prepared, and one for a header repair.
-        FILES_OPEN_MAX + 1 + spares + SURPLUS_MAX + 2
+        let prepared = 1 + spares + PASS_SPARES_MAX as usize + SURPLUS_MAX + 2;
+        // The files of a pass, and a summary.
+        FILES_OPEN_MAX + prepared + RANGES_MAX + 2
     }
 }
 
@@ -44,6 +56,8 @@ pub(super) struct SpaceLevel {
     reported: Option<Space>,
     /// Entries are refused until this time, because a batch recently found no space.
     doubted_until: Monotonic,
+    /// The segments that are reserved beyond [`RESERVED_SEGMENTS`].
+    further_reserve: usize,
 }
 
 impl SpaceLevel {
@@ -52,12 +66,17 @@ impl SpaceLevel {
         !std::mem::replace(&mut self.no_space, true)
     }
 
+    /// The number of prepared segments that entries leave on a tight disk.
+    pub(super) const fn reserve(&self) -> usize {
+        RESERVED_SEGMENTS + self.further_reserve
+    }
+
     /// Whether neither time nor batches can change the disk's fullness.
     pub(super) const fn may_rest(&self) -> bool {
         !self.full && !self.no_space
     }
 
-    /// Deducts the bytes of new spares from the free space, until the next report.
+    /// Deducts the bytes of new files from the free space, until the next report.
     pub(super) fn deduct(&mut self, bytes: u64) {
         if let Some(space) = &mut self.reported {
             space.free_bytes = space.free_bytes.saturating_sub(bytes);
@@ -86,6 +105,36 @@ impl WalCore {
         self.space.full || self.space.no_space || self.space.is_below(self.needed_bytes())
     }
 
+    /// Whether no further segment can be made.
+    pub(super) const fn is_exhausted(&self) -> bool {
+        self.space.full || self.space.no_space
+    }
+
+    /// Whether the garbage that the WAL tolerates under load could make the disk tight.
+    pub(super) fn is_short(&self) -> bool {
+        let garbage = self.options.log_bytes_target.min(self.files.bytes() / 2);
+        self.is_tight() || self.space.is_below(2 * self.needed_bytes() + garbage)
+    }
+
+    /// The bytes that a pass may take from the file system. It leaves half of them to the traffic.
+    pub(super) fn room_for_files(&self) -> u64 {
+        match self.space.reported {
+            Some(space) => (space.free_bytes / 2).saturating_sub(self.options.batch_bytes_max as u64 / 4),
+            None if self.is_tight() => 0,
+            None => u64::MAX,
+        }
+    }
+
+    /// The facts that decide how many spares there are.
+    pub(super) fn pressure(&self) -> Pressure {
+        let budget = usize::try_from(self.options.log_bytes_target / self.options.segment_bytes);
+        Pressure {
+            live: self.files.counts().0.min(budget.unwrap_or(usize::MAX)),
+            tight: self.is_tight(),
+            least: if self.is_short() { 1 + self.space.reserve() } else { 0 },
+        }
+    }
+
     /// The bytes that a full set of spares and one more segment would take.
     const fn needed_bytes(&self) -> u64 {
         let spares = self.options.spares;
@@ -96,9 +145,11 @@ impl WalCore {
     /// Decides whether the disk is full, by comparing the prepared segments with those that control records need.
     /// `checkpoint_bytes` is the length of a checkpoint.
     pub(super) fn update_fullness(&mut self, checkpoint_bytes: u64) {
-        self.segments.set_pressure(self.files.len(), self.is_tight());
-        let ready = self.segments.ready();
-        if ready > RESERVED_SEGMENTS {
+        let segment = self.options.segment_bytes;
+        let for_passes = PASS_SPARES_MAX.min(self.files.bytes() / segment / SEGMENTS_PER_PASS_SPARE);
+        self.space.further_reserve =
+            (for_passes + CHECKPOINTS_RESERVED * checkpoint_bytes / segment) as usize; // a few
+        if self.segments.ready() > self.space.reserve() {
             self.space.no_space = false;
         }
         let doubted = self.clock.now < self.space.doubted_until;
@@ -106,12 +157,13 @@ impl WalCore {
         if full != self.space.full {
             self.set_full(full);
         }
+        self.segments.set_pressure(self.pressure());
     }
 
     /// Whether entries are taken although no further segment can be created.
     fn accepts_without_spare(&self, checkpoint_bytes: u64) -> bool {
         // The rest of the active segment must hold a batch of any size, and then the work that frees space: two
-        // checkpoints, and moves.
+        // checkpoints, and trims.
         let left = self.active.header.end().0 - self.growing.lsn.0;
         let batch = self.options.batch_bytes_max as u64;
         let own = (2 * checkpoint_bytes).max(self.options.segment_bytes / OWN_PART).max(2 * batch);
@@ -157,7 +209,7 @@ impl Wal {
         self.core.needed_bytes()
     }
 
-    /// Bytes of the WAL's segments, including the prepared ones.
+    /// Bytes of the WAL's segments and sorted files, including the prepared segments.
     pub fn disk_bytes(&self) -> u64 {
         self.core.files.bytes() + self.core.segments.ready_bytes()
     }

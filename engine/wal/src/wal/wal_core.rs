@@ -2,7 +2,7 @@
 //!
 //! The core holds the growing batch, the list of segments, the index and the position up to which
 //! everything is durable. It finds places for records, moves on to the next segment and finishes batches.
-//! Reads, checkpoints, summaries, compaction and scrubbing keep their own state and are handed the core;
+//! Reads, checkpoints, summaries, sorting and scrubbing keep their own state and are handed the core;
 //! the core does not know them.
 
 use super::operations::{Operations, PendingOp};
@@ -20,8 +20,11 @@ use crate::format::FLAG_MARKER;
 use crate::index::partitions::PartitionIndexes;
 use crate::options::Options;
 use crate::segment::allocator::{RESERVED_SEGMENTS, Segment, SegmentAllocator};
+use crate::segment::name;
+use crate::segment::open_files::OpenFiles;
 use crate::segment::table::{SegmentFile, SegmentTable};
 use bytes::Bytes;
+use std::path::PathBuf;
 use tidelog_io::{Io, Op};
 use tidelog_types::{
     Clock, Generation, Index, Lsn, Monotonic, PartitionId, Position, RecordHeader, RecordKind, record,
@@ -37,10 +40,13 @@ pub(crate) struct WalCore {
     pub(super) partitions: PartitionIndexes,
     /// The last catalog mark of the shard.
     pub(super) catalog_mark: Position,
-    /// All segments of the WAL.
+    /// All segments and sorted files of the WAL, and those that are open.
     pub(super) files: SegmentTable,
+    pub(super) open: OpenFiles,
     /// The segment that is written.
     pub(super) active: Segment,
+    /// The payload bytes of this opening before the active segment.
+    rolled_at: u64,
     /// The segments that are prepared.
     pub(super) segments: SegmentAllocator,
     pub(super) growing: GrowingBatch,
@@ -59,6 +65,8 @@ pub(crate) struct WalCore {
     pub(super) rest: Rest,
     /// Whether a write or a sync failed. Nothing is reported after that.
     pub(super) failed: bool,
+    /// Whether new entries wait for a pass.
+    pub(super) holds_appends: bool,
     /// The time of the last check that the active segment exists, or `None` while one is in flight.
     pub(super) checked_at: Option<Monotonic>,
     pub(super) events: Vec<WalEvent>,
@@ -111,7 +119,9 @@ impl WalCore {
             partitions: PartitionIndexes::default(),
             catalog_mark: Position::ZERO,
             files: SegmentTable::default(),
+            open: OpenFiles::default(),
             active,
+            rolled_at: 0,
             segments,
             durable: growing.lsn,
             durable_seq: growing.seq.saturating_sub(1),
@@ -124,6 +134,7 @@ impl WalCore {
             turns: BatchArbiter::default(),
             rest: Rest::default(),
             failed: false,
+            holds_appends: false,
             checked_at: Some(clock.now),
             events: Vec::new(),
             stats: Stats::default(),
@@ -166,10 +177,21 @@ impl WalCore {
     /// Admits records other than new entries. They may make work for housekeeping.
     pub(super) fn admit(&mut self, class: RecordClass) -> Result<(), Busy> {
         self.rest.end();
-        self.admit_entries(class)
+        self.admit_class(class)
     }
 
-    pub(super) fn admit_entries(&self, class: RecordClass) -> Result<(), Busy> {
+    /// Admits new entries. Those of the consistent core never wait for a pass.
+    #[inline(always)]
+    pub(super) fn admit_entries(&self, class: RecordClass, partition: PartitionId) -> Result<(), Busy> {
+        self.admit_class(class)?;
+        if self.holds_appends && class == RecordClass::Bulk && partition != PartitionId::CORE {
+            return Err(Busy { why: BusyWhy::Sorting, room: 0 });
+        }
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn admit_class(&self, class: RecordClass) -> Result<(), Busy> {
         match class {
             _ if self.failed => Err(Busy { why: BusyWhy::Failed, room: 0 }),
             RecordClass::Bulk if self.is_full() => Err(Busy { why: BusyWhy::Space, room: 0 }),
@@ -182,11 +204,10 @@ impl WalCore {
     /// on a disk that may be full.
     pub(super) fn may_roll(&self, class: RecordClass) -> bool {
         let least = match class {
-            // A full or nearly full disk may yield no further spare, so the first segments of the next two openings are
-            // reserved as well.
-            RecordClass::Bulk if self.is_tight() => 1 + RESERVED_SEGMENTS,
+            // A full or nearly full disk may yield no further spare, so the reserve stays.
+            RecordClass::Bulk if self.is_tight() => 1 + self.space.reserve(),
             RecordClass::Bulk => 2,
-            // A move may turn out to free no space, so one segment is left for votes and the next opening.
+            // These entries may turn out to free no space, so one segment is left for votes and the next opening.
             RecordClass::Room => RESERVED_SEGMENTS,
             RecordClass::Control => 1,
         };
@@ -285,6 +306,9 @@ impl WalCore {
     pub(super) fn roll(&mut self) -> bool {
         self.rest.end();
         let Some(next) = self.segments.roll() else { return false };
+        let stored =
+            self.stats.payload_bytes - std::mem::replace(&mut self.rolled_at, self.stats.payload_bytes);
+        self.files.change(self.active.base(), |contents| contents.stored = stored);
         self.growing.place_at(next.header.start(), 0);
         self.activate(next);
         true
@@ -292,7 +316,8 @@ impl WalCore {
 
     /// Makes `segment` the one that is written.
     fn activate(&mut self, segment: Segment) {
-        self.files.begin(&segment.header, segment.path.clone(), segment.file);
+        self.files.begin(&segment.header);
+        self.open.insert(segment.base(), segment.file);
         self.active = segment;
         self.retarget();
     }
@@ -344,15 +369,19 @@ impl WalCore {
         op
     }
 
-    /// The segments that nothing but a checkpoint or a read may need, ascending. On a full disk no summary can be
-    /// copied, so a segment goes even if summaries lie in it. They are rebuilt when there is space.
-    pub(super) fn unused_segments(&self) -> impl DoubleEndedIterator<Item = (Lsn, &SegmentFile)> {
-        self.files.dead(self.active.base()).filter(|(_, file)| file.hosted == 0 || self.is_full())
+    /// The files that nothing but a checkpoint or a read may need, ascending.
+    pub(super) fn unused_files(&self) -> impl Iterator<Item = (Lsn, &SegmentFile)> {
+        self.files.dead(self.active.base())
+    }
+
+    /// The path of the segment, the summary or the sorted file at `base`.
+    pub(super) fn path_of(&self, base: Lsn) -> PathBuf {
+        self.options.dir.join(name::file(base))
     }
 
     /// Closes the least recently used segments if too many are open.
     pub(super) fn close_cold(&mut self, io: &mut dyn Io) {
-        while let Some(file) = self.files.surplus(self.active.base()) {
+        while let Some(file) = self.open.surplus(self.active.base()) {
             self.submit(io, PendingOp::Closing, Op::CloseFile { file });
         }
     }
@@ -360,11 +389,11 @@ impl WalCore {
     // Rewritten records.
 
     /// Puts copies of entries after their own marker. Returns `false` if there is no room for them.
-    pub(super) fn put_moves(&mut self, records: &[(RecordHeader, Bytes)], roll: RecordClass) -> bool {
+    pub(super) fn put_moves(&mut self, records: &[(RecordHeader, Bytes)]) -> bool {
         let marker = self.moved_marker(records.len());
         let shapes =
             std::iter::once(RecordShape::of(&marker)).chain(records.iter().map(|(h, _)| RecordShape::of(h)));
-        let Ok(plan) = self.place_rolling(shapes, 1 + records.len(), RecordClass::Bulk, roll) else {
+        let Ok(plan) = self.place(shapes, 1 + records.len(), RecordClass::Bulk) else {
             return false;
         };
         self.growing.begin(plan);
@@ -391,7 +420,6 @@ impl WalCore {
         let lsn = self.growing.lsn;
         let log = self.partitions.of(header.partition);
         log.relocate(header, lsn.plus(offset as u64), lsn, &mut self.files);
-        self.files.note_removal();
         // Copies and new entries never share a span, because a damaged batch is replayed by its spans.
         log.footer_span = (0, 0);
         let (partition, generation, index) = (header.partition, header.generation, header.index);

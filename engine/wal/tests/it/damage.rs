@@ -508,6 +508,7 @@ fn a_walk_shows_what_is_there() {
             assert_eq!(header.payload_len as usize, payload.len());
             records.push((lsn, header.partition, header.index));
         }
+        Item::Summary { .. } | Item::SortedFile { .. } => {}
         Item::Bad(f) => panic!("{f}"),
     });
     assert_eq!(report.segments, segments);

@@ -3,7 +3,7 @@
 use crate::common::{DIR, NODE, Rig, segments, tiny, whole};
 use std::time::Duration;
 use tidelog_io::{Foreground, Op};
-use tidelog_wal::{OpenError, Options};
+use tidelog_wal::{BadWhy, OpenError, Options};
 
 fn remove(rig: &mut Rig, file: &str) {
     rig.io = None;
@@ -69,6 +69,12 @@ fn no_written_segment_vanishes_in_silence() {
                     Err(
                         OpenError::Missing { .. } | OpenError::Checkpoint { .. } | OpenError::Lost { .. },
                     ) => missed += 1,
+                    // The checkpoint names its entries, which are reported.
+                    Ok(report) if report.findings.iter().any(|finding| finding.why == BadWhy::Missing) => {
+                        rig.rest(Duration::from_millis(200));
+                        assert!(!rig.lost.is_empty() && rig.check_all(), "{lives} lives, {file} is gone");
+                        missed += 1;
+                    }
                     // Nothing live was in it.
                     Ok(_) => assert!(rig.check_all(), "{lives} lives, {file} is gone"),
                     other => panic!("{lives} lives, {file} is gone: {other:?}"),

@@ -213,6 +213,8 @@ fn reopen_when_full(options: &Options) {
 #[test]
 fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
     let mut rig = Rig::opened(14, Options { segment_bytes: 1 << 20, ..whole() });
+    // A checkpoint of the model has all payloads.
+    rig.saves = false;
     rig.hard_state(1, 1, 0).unwrap();
     // Too much for the epoch to be rewritten whole.
     for _ in 0..120 {
@@ -229,13 +231,16 @@ fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
         assert!(rig.full || life > 0 && report.rewritten > 10, "life {life}: {report:?}");
         rig.fill(&[2; 20_000], 1000);
         let before = rig.part(0).entries.len();
-        rig.leave_space((1 << 20) + (64 << 10));
+        // The reserve grows with the WAL, and is filled first. A pass may take a further segment.
+        let reserve = |rig: &mut Rig| 2 + (rig.wal().disk_bytes() as usize >> 22).min(2);
+        let missing = reserve(&mut rig) + 2 - rig.wal().stats().spares;
+        rig.leave_space(((missing as u64) << 20) + (64 << 10));
         rig.rest(Duration::from_secs(3));
         assert!(!rig.full, "life {life}: {:?}", rig.wal().stats());
         rig.fill(&[2; 20_000], 1000);
         assert!(rig.part(0).entries.len() > before + 10, "life {life}");
         // One segment always remains for this epoch's votes, and one for the next epoch.
-        assert_eq!(rig.wal().stats().spares, 2, "life {life}");
+        assert!((2..=reserve(&mut rig)).contains(&rig.wal().stats().spares), "life {life}");
         for _ in 0..3 {
             rig.vote_again(1);
         }
@@ -337,6 +342,8 @@ fn control_records_fit_beside_any_bulk() {
                 rig.hard_state(1, generation, 0).expect("there is room for a hard state");
                 rig.flush();
                 rig.drain();
+                // The next segment needs some operations of its own.
+                rig.rest(Duration::from_millis(1));
                 batches += 1;
             }
         }
@@ -434,7 +441,8 @@ fn a_growing_wal_writes_zeros_only_for_small_batches() {
         let mut rig = Rig::opened(4, Options { allocate_from: 32 << 10, ..whole() });
         let before = rig.world.disk_written(NODE);
         while rig.wal().stats().segments < 8 {
-            rig.write(0, &vec![1; payload_bytes]);
+            rig.entry_when_ready(0, &vec![1; payload_bytes]);
+            rig.drain();
         }
         assert!(rig.check_all());
         (rig.world.disk_written(NODE) - before) as f64 / rig.wal().stats().bytes as f64

@@ -27,7 +27,8 @@ fn checkpoints_and_segments_stay_flat_while_partitions_come_and_go() {
         sizes.push((stats.checkpoint_bytes, stats.segments));
     }
     assert!(sizes.iter().all(|(bytes, segments)| *bytes < 8000 && *segments <= 5), "{sizes:?}");
-    rig.rest(Duration::from_millis(300));
+    // Unused segments and surplus spares go first.
+    rig.rest(Duration::from_secs(8));
     assert_eq!(rig.wal().deadline(), None, "no hint waits for a forgotten partition");
     assert!(rig.crash_and_reopen().checkpoint.is_some());
     assert_eq!(known(&mut rig).len(), 20);

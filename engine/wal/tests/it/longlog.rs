@@ -1,11 +1,12 @@
-//! Long-running WALs: checkpoints, summaries, recycled segments and moved records, with crashes at every step.
+//! Long-running WALs: checkpoints, summaries, recycled segments and passes, with crashes at every step.
 
 use crate::common::scripts::{busy, busy_options, busy_to_the_end, stream};
-use crate::common::{MOMENTS, NODE, Naming, Rig, batches, checkpoints, judge, seeds, segments, tiny, whole};
+use crate::common::{
+    MOMENTS, NODE, Naming, Rig, batches, checkpoints, judge, seeds, segments, summaries, tiny, whole,
+};
 use std::time::Duration;
 use tidelog_io::Wait;
 use tidelog_sim::{Random, Rate};
-use tidelog_types::RecordKind;
 use tidelog_wal::{OpenError, Options};
 
 #[test]
@@ -57,13 +58,9 @@ fn a_bad_summary_is_done_without() {
     let mut rig = Rig::opened(3, tiny());
     stream(&mut rig, 2, 120, 1 << 40);
     rig.rest(Duration::from_millis(100));
-    rig.close();
-    let places = rig.find(RecordKind::Summary);
-    assert!(places.len() > 2);
-    rig.open().unwrap();
-    for (file, offset, _) in places {
-        assert!(rig.world.flip(NODE, &file, offset + 80));
-    }
+    let files = summaries(&rig);
+    assert!(files.len() > 2);
+    files.iter().for_each(|file| assert!(rig.world.flip(NODE, file, 80)));
     assert!(rig.check_all());
 }
 
@@ -133,32 +130,6 @@ fn a_segment_is_given_back_when_batches_name_both_that_are_kept() {
     assert!(crashes > 3, "{crashes}");
 }
 
-/// Idle partitions pin no segments: the live entries of the oldest segment are moved, within the bound.
-#[test]
-fn quiet_partitions_pin_no_segments() {
-    let options = Options { log_bytes_target: 1 << 20, ..tiny() };
-    let mut rig = Rig::opened(5, options);
-    for partition in 10..40 {
-        rig.entry(partition, &[partition as u8; 200]).unwrap();
-        rig.mark(partition, 1);
-    }
-    rig.drain();
-    stream(&mut rig, 1, 900, 4);
-    rig.rest(Duration::from_millis(500));
-    stream(&mut rig, 1, 300, 4);
-    let stats = rig.wal().stats();
-    assert!(stats.moved_records >= 30, "{stats:?}");
-    assert!(stats.reclaimed > 5, "{stats:?}");
-    assert!(segments(&rig).len() <= 12, "{} segments", segments(&rig).len());
-    assert!(stats.moved_bytes * 3 <= stats.payload_bytes, "{stats:?}");
-    rig.check_across_crash();
-    rig.reopen();
-    assert!(rig.check_all());
-    rig.wal = None;
-    let report = rig.verify().unwrap();
-    assert!(!report.is_damaged(), "{report:?}");
-}
-
 /// A WAL far below its budget reclaims and recycles segments as low-water marks rise, even if idle partitions have
 /// entries in its oldest segment. It once waited for the budget, reclaimed everything at once, and zero-filled every
 /// new segment.
@@ -191,7 +162,7 @@ fn space_comes_back_long_before_the_budget_and_is_used_again() {
     let (before, stats) = (rig.world.disk_written(NODE), rig.wal().stats());
     let most = write(&mut rig, 1200);
     let (after, now) = (rig.world.disk_written(NODE), rig.wal().stats());
-    assert!(now.reclaimed >= 6 && now.moved_records >= 20, "{now:?}");
+    assert!(now.reclaimed >= 6, "{now:?}");
     // The model's checkpoints hold its payloads, so they are rare and some segments apart. Segments are therefore
     // reclaimed in bursts.
     assert!(most <= 16, "{most} segments of a WAL that keeps an entry");
@@ -219,19 +190,8 @@ fn one_full_segment_holds_up_no_empty_ones() {
     }
     let stats = rig.wal().stats();
     assert!(stats.reclaimed > 80 && most <= 45, "{long} segments, then {most}: {stats:?}");
-    assert!(stats.moved_bytes * 3 <= stats.payload_bytes, "{stats:?}");
+    assert!(stats.sorted_bytes * 16 <= stats.payload_bytes, "{stats:?}");
     rig.check_across_crash();
-}
-
-/// Regression test. Each new segment had five old ones measured again, though nothing was removed from them. With
-/// thousands of partitions that took 8 % of the processor.
-#[test]
-fn segments_are_not_measured_again_while_nothing_is_removed() {
-    let mut rig = Rig::opened(25, Options { log_bytes_target: 1 << 40, ..whole() });
-    rig.write_many(0, 900, 8000);
-    // Each segment is measured once, when it gets its summary.
-    let (stats, segments) = (rig.wal().stats(), segments(&rig).len() as u64);
-    assert!(segments > 30 && (segments - 4..=segments).contains(&stats.measured), "{segments}: {stats:?}");
 }
 
 /// Segments that nobody reads are closed, and reopened by a read.
@@ -247,34 +207,6 @@ fn cold_segments_are_closed_and_opened_when_they_are_read() {
     rig.flush();
     rig.rest(Duration::from_millis(20));
     assert!(rig.world.open_files(NODE) <= rig.options.files_open_max(), "{}", rig.world.open_files(NODE));
-}
-
-/// A segment that is mostly live is not moved. Snapshots are asked for, and the later segments go without it.
-#[test]
-fn snapshots_are_asked_for_before_much_is_moved() {
-    let options = Options { log_bytes_target: 400 << 10, ..tiny() };
-    let mut rig = Rig::opened(6, options);
-    // More than one segment, so that few that hold nothing do not make it cheap to empty it.
-    for i in 0..120 {
-        rig.entry_when_ready(0, &[i; 2500]);
-        if i % 8 == 7 {
-            rig.drain();
-        }
-    }
-    for _ in 0..40 {
-        for _ in 0..40 {
-            let _ = rig.entry(1, &[1; 3000]);
-            rig.drain();
-        }
-        let last = rig.mark_all(1);
-        let _ = rig.low_water(1, last);
-        rig.drain();
-        rig.rest(Duration::from_secs(6));
-    }
-    assert!(rig.wanted.iter().filter(|p| **p == 0).count() >= 3, "{:?}", rig.wanted);
-    let stats = rig.wal().stats();
-    assert!(stats.reclaimed > 0 && segments(&rig)[0].ends_with("0000000000000000.wal"), "{stats:?}");
-    assert!(rig.check_all());
 }
 
 /// Crashes at every operation of a script with all kinds of background work, and sometimes in the following opening.
@@ -356,7 +288,7 @@ fn random_long_lives() {
 /// always got the next batch.
 #[test]
 fn full_batches_starve_nothing() {
-    let options = Options { log_bytes_target: 1 << 20, ..tiny() };
+    let options = Options { log_bytes_target: 0, ..tiny() };
     let mut rig = Rig::opened(7, options);
     for partition in 10..60 {
         rig.entry(partition, &[partition as u8; 100]).unwrap();
@@ -374,8 +306,8 @@ fn full_batches_starve_nothing() {
         rig.tick();
     }
     let stats = rig.wal().stats();
-    assert!(stats.checkpoints > 1 && stats.summaries > 1 && stats.reclaimed > 3, "{stats:?}");
-    assert!(stats.moved_records >= 50, "{stats:?}");
+    assert!(stats.checkpoints > 1 && stats.summaries > 0 && stats.reclaimed > 3, "{stats:?}");
+    assert!(stats.sorted_files > 0, "{stats:?}");
     rig.drain();
     assert!(rig.check_all());
 }
@@ -400,22 +332,4 @@ fn what_comes_back_is_not_lost_any_more() {
     rig.open().unwrap();
     assert!(rig.lost.is_empty());
     rig.check_all();
-    // Once its entries are repaired, the segment gets a summary like any other.
-    rig.close();
-    rig.world.flip(NODE, &file, offset + 5000);
-    rig.open().unwrap();
-    assert!(!summed_up(&mut rig, &file));
-    rig.open().unwrap();
-    rig.heal();
-    rig.write_many(1, 80, 9000);
-    rig.check_all();
-    rig.close();
-    assert!(summed_up(&mut rig, &file));
-    rig.open().unwrap();
-    rig.check_all();
-}
-
-/// Whether there is a summary of a segment.
-fn summed_up(rig: &mut Rig, segment: &str) -> bool {
-    rig.find(RecordKind::Summary).any(|(.., header)| segment.contains(&format!("{:016x}", header.index.0)))
 }

@@ -17,5 +17,6 @@ mod reads;
 mod reclaim;
 mod scrub;
 mod seek;
+mod sorting;
 mod suspicions;
 mod worked;

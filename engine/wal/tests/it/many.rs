@@ -42,7 +42,7 @@ fn ten_thousand_partitions() {
         segment_bytes: 8 << 20,
         batch_bytes_max: 512 << 10,
         checkpoint_every: 1 << 20,
-        log_bytes_target: 32 << 20,
+        log_bytes_target: 4 << 20,
         ..tiny()
     };
     let mut rig = Rig::opened(1, options);
@@ -56,8 +56,8 @@ fn ten_thousand_partitions() {
     let report = rig.reopen();
     assert!(report.records >= 2 * PARTITIONS, "a hard state and an entry each: {report:?}");
 
-    // The busy partition's traffic ages the segments of all others. Less than a quarter of their segment is live, so
-    // their entries are moved.
+    // The busy partition's traffic ages the segments of all others. Their segment exceeds the budget, so
+    // their entries are sorted.
     for _ in 0..6 {
         stream(&mut rig, 300);
         rig.rest(Duration::from_secs(6));
@@ -65,8 +65,8 @@ fn ten_thousand_partitions() {
     let stats = rig.wal().stats();
     assert!(stats.checkpoints >= 2, "{stats:?}");
     assert!(stats.reclaimed >= 5, "{stats:?}");
-    assert!(stats.moved_records >= PARTITIONS, "{stats:?}");
-    assert!(stats.moved_bytes * 3 <= stats.payload_bytes, "{stats:?}");
+    assert!(stats.sorted_files > 0, "{stats:?}");
+    assert!(stats.sorted_bytes * 16 <= stats.payload_bytes, "{stats:?}");
     assert!(stats.segments <= 12, "{stats:?}");
     assert!(rig.check_all());
 

@@ -107,21 +107,19 @@ fn a_cut_that_races_a_read_wins() {
 /// once for each partition.
 #[test]
 fn entries_of_many_partitions_are_read_together() {
-    for paced in [false, true] {
-        let times = amplification(48, paced);
-        assert!(times < 4, "{times} bytes were read for each one");
-    }
+    let times = amplification(48);
+    assert!(times < 2, "{times} bytes were read for each one");
 }
 
 /// Regression test: 48 MB were read to move a partition of 250 KB to another node.
 #[test]
 fn a_partition_that_moves_does_not_read_the_entries_of_all_others() {
-    let (whole, paced) = (amplification(1, false), amplification(1, true));
-    assert!(paced <= 8 && whole > 24, "{paced} and {whole} bytes were read for each one");
+    let times = amplification(1);
+    assert!(times <= 6, "{times} bytes were read for each one");
 }
 
 /// Bytes read from the disk per requested byte, when `readers` of 48 partitions are read.
-fn amplification(readers: u64, paced: bool) -> u64 {
+fn amplification(readers: u64) -> u64 {
     const PARTITIONS: u64 = 48;
     const ENTRIES: u64 = 100;
     let mut rig = Rig::opened(
@@ -139,7 +137,7 @@ fn amplification(readers: u64, paced: bool) -> u64 {
     }
     let mut next = vec![1; readers as usize];
     let mut from_disk = 0;
-    let sweep = Sweep { others: readers as usize - 1, paced };
+    let sweep = Sweep { others: readers as usize - 1, ..Sweep::default() };
     while next.iter().any(|next| *next <= ENTRIES) {
         let behind = (0..readers).filter(|partition| next[*partition as usize] <= ENTRIES);
         let reads: Vec<u64> = behind

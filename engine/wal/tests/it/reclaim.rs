@@ -82,7 +82,11 @@ fn an_opening_passes_over_a_checkpoint_that_begins_in_what_was_given_back() {
                 let whole = at.is_some_and(|at| named.chunks.iter().filter(|c| c.0 == at).count() >= 3);
                 kinds[usize::from(at.is_some()) + usize::from(whole)] += 1;
                 let kept = [named.last.0, named.last.1].map(|batch| named.at[&batch]);
-                named.damage(&rig, &kept[..bad]);
+                // An earlier one that still has all its segments would do as well.
+                named.damage(
+                    &rig,
+                    &if bad == 2 { named.at.values().copied().collect() } else { kept[..bad].to_vec() },
+                );
                 let before = rig.world.files(NODE);
                 let opened = rig.open();
                 if bad == 2 {

@@ -1,8 +1,6 @@
 //! Scrubbing finds old damage while the WAL runs. Live entries are reported or rewritten, and other damage is counted.
 
-use crate::common::scripts::stream;
-use crate::common::{DIR, NODE, Rig, tiny};
-use std::collections::BTreeMap;
+use crate::common::{NODE, Rig, summaries, tiny};
 use std::time::Duration;
 use tidelog_io::Wait;
 use tidelog_sim::{CrashPoint, DiskFault};
@@ -297,75 +295,42 @@ fn a_copy_of_a_header_that_could_not_be_written() {
     assert!(failed > 0);
 }
 
-/// The pieces of all summaries as (file, offset of the record), by segment.
-fn summaries(rig: &mut Rig) -> BTreeMap<u64, Vec<(String, u64)>> {
-    let mut found: BTreeMap<u64, Vec<(String, u64)>> = BTreeMap::new();
-    for (file, offset, header) in rig.find(RecordKind::Summary) {
-        found.entry(header.index.0).or_default().push((file, offset));
-    }
-    found
+/// The segment of a summary.
+fn segment_of(summary: &str) -> String {
+    summary.replace(".summary", ".wal")
 }
 
 #[test]
-fn a_bad_summary_is_written_again() {
+fn a_segment_with_a_bad_summary_is_sorted() {
     let options = scrubbed();
-    let mut rig = long_wal(&options);
-    rig.close();
-    let all = summaries(&mut rig);
+    let all = summaries(&long_wal(&options));
     assert!(all.len() > 2, "{all:?}");
-    for (of, places) in &all {
-        for reader in [false, true] {
-            let mut rig = long_wal(&options);
-            if reader {
-                // Without the scrubber, a reader finds the damage.
-                rig.close();
-                rig.options.scrub_rate = 0;
-                rig.open().unwrap();
-            }
-            let (file, offset) = &places[0];
-            assert!(rig.world.flip(NODE, file, offset + 80));
-            if reader {
-                rig.check_all();
-            } else {
-                pass(&mut rig);
-            }
-            rig.rest(Duration::from_millis(50));
-            let found = stats(&mut rig);
-            // A segment without live entries needs no summary.
-            let known = rig.wal().stats().segments > 0;
-            assert!(known && (found.rewritten == 1), "{of}, {places:?}: {found:?}");
+    for (file, reader) in all.iter().flat_map(|file| [(file, false), (file, true)]) {
+        let mut rig = long_wal(&options);
+        assert!(rig.world.flip(NODE, file, 80));
+        if reader {
             rig.check_all();
-            if !reader {
-                pass(&mut rig);
-                assert_eq!(stats(&mut rig).rewritten, 1, "{of}: once");
-            }
-            rig.close();
-            let now = summaries(&mut rig);
-            assert!(!now[of].is_empty() && now[of][0] != places[0], "{of}: {now:?}");
-            // The old summary is no longer needed, also after reopening.
-            rig.open().unwrap();
-            rig.check_all();
-            assert_eq!(stats(&mut rig).rewritten, 0, "{of}");
+        } else {
+            pass(&mut rig);
         }
+        rig.rest(Duration::from_millis(300));
+        assert_eq!((stats(&mut rig).rewritten, rig.wal().stats().passes), (1, 1), "{file}");
+        pass(&mut rig);
+        assert_eq!((stats(&mut rig).rewritten, rig.lost.len()), (1, 0), "{file}: once");
+        rig.check_across_crash();
     }
 }
 
-/// The name of the segment at a base.
-fn segment(base: u64) -> String {
-    format!("{DIR}/{base:016x}.wal")
-}
-
-/// A segment's summary and one of its pages are damaged. The readable part gets a new summary, so that no later epoch
-/// has to scan it again. The rest is reported.
+/// A segment's summary and one of its pages are damaged. The readable part is sorted, and the rest is reported.
 #[test]
 fn a_bad_summary_of_a_segment_with_a_bad_page() {
     let options = scrubbed();
     let mut rig = long_wal(&options);
     rig.close();
-    let (all, summed) = (batches(&mut rig), summaries(&mut rig));
+    let (all, summed) = (batches(&mut rig), summaries(&rig));
     let (mut lost, mut tried) = (0, 0);
-    for (base, places) in &summed {
-        let inside: Vec<&Batch> = all.iter().filter(|batch| batch.file == segment(*base)).collect();
+    for file in &summed {
+        let inside: Vec<&Batch> = all.iter().filter(|batch| batch.file == segment_of(file)).collect();
         let last = inside.len() - 1;
         // The first or last page of the first, a middle and the last batch.
         for (batch, end) in
@@ -375,92 +340,39 @@ fn a_bad_summary_of_a_segment_with_a_bad_page() {
             let what = format!("{batch:?}, end {end}");
             let page = batch.offset + if end { batch.len - 4096 } else { 0 };
             assert!(rig.world.make_unreadable(NODE, &batch.file, page, 4096));
-            let (file, offset) = &places[0];
-            assert!(rig.world.flip(NODE, file, offset + 80));
+            assert!(rig.world.flip(NODE, file, 80));
             pass(&mut rig);
-            rig.rest(Duration::from_millis(200));
-            pass(&mut rig);
+            rig.rest(Duration::from_millis(300));
             tried += 1;
-            // The batch may hold the summary of another segment.
-            let rewritten = 1 + u64::from(batch.kinds.contains(&RecordKind::Summary));
-            assert_eq!(stats(&mut rig).rewritten, rewritten, "{what}: {:?}", stats(&mut rig));
+            assert!(stats(&mut rig).rewritten > 0, "{what}: {:?}", stats(&mut rig));
             lost += rig.lost.len();
             rig.check_all();
             rig.heal();
             rig.check_all();
             rig.close();
-            let now = summaries(&mut rig);
-            assert!(now[base].iter().any(|place| place.0 != *file || place.1 > *offset), "{what}: {now:?}");
             rig.open().unwrap_or_else(|e| panic!("{what}: {e}"));
             rig.check_all();
-            pass(&mut rig);
-            assert_eq!(stats(&mut rig).rewritten, 0, "{what}: the new one is good");
         }
     }
     assert!(tried > 10 && lost > 5, "{tried} tried, {lost} lost");
 }
 
-/// The oldest segment, which is to be emptied, has lost its summary and a page. Readable entries are moved, peers
-/// repair the rest, and the segment is reclaimed.
-#[test]
-fn a_segment_without_a_summary_and_with_a_bad_page_is_emptied() {
-    let is_there = |rig: &Rig| rig.world.files(NODE).iter().any(|file| file.0 == segment(0));
-    let mut rig = Rig::opened(12, Options { scrub_rate: 0, steady: false, ..tiny() });
-    for partition in 10..30 {
-        while rig.entry(partition, &[partition as u8; 500]).is_err() {
-            rig.drain();
-            rig.rest(Duration::from_millis(5));
-        }
-        rig.mark(partition, 1);
-        rig.drain();
-    }
-    stream(&mut rig, 1, 300, 4);
-    rig.close();
-    let (file, offset) = summaries(&mut rig)[&0][0].clone();
-    rig.options.log_bytes_target = 400 << 10;
-    rig.open().unwrap();
-    assert!(is_there(&rig) && rig.world.flip(NODE, &file, offset + 80));
-    assert!(rig.world.make_unreadable(NODE, segment(0), 8192 + 5 * 8192, 8192));
-    for _ in 0..6 {
-        stream(&mut rig, 1, 20, 4);
-        rig.rest(Duration::from_secs(6));
-    }
-    assert!(is_there(&rig), "what is lost is still wanted");
-    assert!(rig.wal().stats().moved_records > 15, "{:?}", rig.wal().stats());
-    assert_eq!(stats(&mut rig).rewritten, 1, "the summary");
-    for partition in 10..30 {
-        if rig.read(partition, 1, 1, 1 << 20).is_err() {
-            rig.lost.insert((partition, 1), false);
-        }
-    }
-    assert!((1..4).contains(&rig.lost.len()), "{:?}", rig.lost);
-    rig.heal();
-    for _ in 0..6 {
-        stream(&mut rig, 1, 20, 4);
-        rig.rest(Duration::from_secs(6));
-    }
-    assert!(!is_there(&rig), "{:?}", rig.wal().stats());
-    rig.check_across_crash();
-}
-
-/// A summary is rebuilt from a segment with an unreadable truncation. The later entries must replace the truncated
-/// ones.
+/// A segment with an unreadable truncation is scanned. The later entries must replace the truncated ones.
 #[test]
 fn a_summary_of_a_segment_with_an_unreadable_cut() {
     let options = scrubbed();
     let mut rig = long_wal(&options);
     rig.close();
-    let (all, summed) = (batches(&mut rig), summaries(&mut rig));
+    let (all, summed) = (batches(&mut rig), summaries(&rig));
     let cut = all.iter().find(|batch| batch.kinds.contains(&RecordKind::Truncate)).unwrap();
-    let (_, places) = summed.iter().find(|(base, _)| segment(**base) == cut.file).expect("it is summed up");
+    let file = summed.iter().find(|file| segment_of(file) == cut.file).expect("it is summed up");
     for place in [9, 128 + 9, cut.footer + 10] {
         let mut rig = long_wal(&options);
         rig.world.flip(NODE, &cut.file, cut.offset + 9);
         rig.world.flip(NODE, &cut.file, cut.offset + place + 1);
-        let (file, offset) = &places[0];
-        rig.world.flip(NODE, file, offset + 80);
+        rig.world.flip(NODE, file, 80);
         pass(&mut rig);
-        rig.rest(Duration::from_millis(200));
+        rig.rest(Duration::from_millis(300));
         assert_eq!(stats(&mut rig).rewritten, 1, "{:?}", stats(&mut rig));
         whole_again(&mut rig, &format!("byte {place}"));
     }

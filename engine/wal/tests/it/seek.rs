@@ -54,8 +54,8 @@ fn a_read_at_any_offset_or_time_takes_one_read_beside_the_data() {
 }
 
 #[test]
-fn moved_and_trimmed_entries_are_found() {
-    let mut rig = Rig::opened(2, Options { cache_bytes_max: 0, ..tiny() });
+fn sorted_and_trimmed_entries_are_found() {
+    let mut rig = Rig::opened(2, Options { cache_bytes_max: 0, log_bytes_target: 0, ..tiny() });
     for _ in 0..12 {
         (0..5).for_each(|_| _ = rig.entry(7, &[7; 100]));
         scripts::stream(&mut rig, 1, 8, 2);
@@ -63,7 +63,7 @@ fn moved_and_trimmed_entries_are_found() {
     rig.mark(7, 10);
     rig.low_water(7, 8).unwrap();
     rig.rest(Duration::from_millis(300));
-    assert!(rig.wal().stats().moved_records > 0);
+    assert!(rig.wal().stats().sorted_files > 0);
     for _ in 0..2 {
         assert!(most_reads(&mut rig, 7, 1) <= 2);
         assert_eq!(rig.read_at(7, Seek::Offset(Offset(0)), 1).unwrap().first, Index(8), "the first one kept");

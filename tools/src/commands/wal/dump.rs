@@ -91,6 +91,16 @@ enum DumpLine {
         bytes: u64,
         epoch: u64,
     },
+    SortedFile {
+        file: String,
+        base_lsn: u64,
+        stored_bytes: u64,
+        live_bytes: u64,
+    },
+    Summary {
+        file: String,
+        base_lsn: u64,
+    },
     Batch {
         file: String,
         offset: u64,
@@ -273,7 +283,7 @@ impl std::fmt::Display for Control {
                 write!(f, "the catalog is followed up to version {catalog_version}")
             }
             Control::Moved { moved_records } => {
-                write!(f, "the next {moved_records} records were moved here from older segments")
+                write!(f, "the next {moved_records} records are copies, from a repair or from scrubbing")
             }
         }
     }
@@ -295,6 +305,17 @@ impl Dump {
                     epoch: header.epoch,
                 };
                 self.later(Level::Segment, line)
+            }
+            &Item::SortedFile { file, base, stored_bytes, live_bytes } => {
+                self.pending.clear();
+                self.later(
+                    Level::Segment,
+                    DumpLine::SortedFile { file: name(file), base_lsn: base.get(), stored_bytes, live_bytes },
+                )
+            }
+            Item::Summary { file, segment } => {
+                self.pending.clear();
+                self.later(Level::Segment, DumpLine::Summary { file: name(file), base_lsn: segment.get() })
             }
             Item::Batch { file, offset, header, footer } => {
                 self.pending.retain(|(level, _)| *level < Level::Batch);
@@ -409,6 +430,17 @@ impl std::fmt::Display for DumpLine {
                 "segment {segment_seq} {file}: node {node}, shard {shard}, store {store}, epoch {epoch}, lsn {base_lsn}, {}",
                 size_text(*bytes)
             ),
+            DumpLine::SortedFile { file, stored_bytes, live_bytes, .. } => {
+                write!(
+                    f,
+                    "sorted file {file}: {} of entries, {} live",
+                    size_text(*stored_bytes),
+                    size_text(*live_bytes)
+                )
+            }
+            DumpLine::Summary { file, base_lsn } => {
+                write!(f, "summary {file}: of the segment at lsn {base_lsn}")
+            }
             DumpLine::Batch { offset, lsn, batch_seq, flags, bytes, records, footer, .. } => {
                 let flags: String = flags.iter().map(|flag| format!(", {flag}")).collect();
                 let footer = if *footer { "" } else { ", footer not valid" };

@@ -1,6 +1,6 @@
 //! Writing a base checkpoint, and reading it back.
 //!
-//! The state is copied in one turn, at a position between two batches. Its chunks then go into the WAL one at a time,
+//! The state is captured in one turn, at a position between two batches, and encoded in the next few. Its chunks then go into the WAL one at a time,
 //! alongside the traffic, followed by the end record. When that is durable, the whole checkpoint is read back from the
 //! disk and compared. Only then do batch headers name it. Once such a header is durable, a segment that neither named
 //! checkpoint needs may be reclaimed.
@@ -13,9 +13,10 @@ use crate::batch::layout::{RecordClass, RecordShape};
 use crate::format::{CheckpointEnd, ChunkPlace, Span};
 use crate::options::CHECKPOINT_SHARE;
 use crate::segment::allocator::Segment;
-use crate::state::checkpoint::{self, StoredCheckpoint};
+use crate::state::checkpoint::{self, CheckpointEncoder, StoredCheckpoint};
 use crate::wal::operations::PendingOp;
 use crate::wal::wal_core::WalCore;
+use core::time::Duration;
 use tidelog_io::{Io, IoError, Op, Output};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::record::HEADER_BYTES;
@@ -24,10 +25,12 @@ use tidelog_types::{Generation, Index, Lsn, Monotonic, PartitionId, RecordHeader
 /// Maximum bytes of a chunk.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 const PAGE: u64 = PAGE_BYTES as u64;
-/// Checkpoints that only release a segment are at most one part in so many of the bytes written.
-const RELEASE_SHARE: u64 = 64;
-/// When space is short, such a checkpoint is due once the WAL has grown by one part in this many of a segment.
-const TIGHT_PART: u64 = 4;
+/// Bytes that one turn encodes, beside those of the first turn.
+const ENCODE_BYTES: usize = 256 << 10;
+/// However little is written, unused files get their two checkpoints if those cost this part of their bytes at most.
+const RELEASE_PART: u64 = CHECKPOINT_SHARE;
+/// Minimum time between two checkpoints for that reason.
+const RELEASE_EVERY: Duration = Duration::from_secs(1);
 /// The number of partitions prefetched ahead of the one being saved, so that their cache misses overlap.
 const AHEAD: usize = 16;
 
@@ -49,6 +52,8 @@ struct CheckpointJob {
     content: Vec<u8>,
     /// Bytes of the content that are already in batches.
     put: usize,
+    /// Their checksum.
+    crc: u32,
     chunks: Vec<ChunkPlace>,
     end: Option<CheckpointTrailer>,
     /// How many records were read back.
@@ -62,6 +67,8 @@ struct CheckpointJob {
 /// The checkpoints of one WAL.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
+    /// The checkpoint at `saved_at`, before and after it is encoded.
+    encoding: Option<Box<CheckpointEncoder>>,
     saving: Option<CheckpointJob>,
     /// The two newest checkpoints that were read back.
     newest: Option<StoredCheckpoint>,
@@ -144,25 +151,50 @@ impl Checkpoints {
         self.saving.as_ref().is_some_and(|s| s.end.is_none()) && core.has_background_room(self.class(core))
     }
 
+    /// The position from which no checkpoint has begun yet.
+    pub(crate) const fn next_from(&self) -> Lsn {
+        self.saved_at.plus(1)
+    }
+
     /// Whether a checkpoint is due and the WAL is between two batches. `wanted` says whether the scrubber asks for one.
     pub(crate) fn is_due(&self, core: &WalCore, wanted: impl FnOnce() -> bool) -> bool {
-        if self.saving.is_some() || core.failed || !core.growing.is_empty() {
+        if !self.may_rest() || core.failed || !core.growing.is_empty() {
             return false;
         }
-        core.growing.lsn >= self.due_from(core) || !core.is_full() && wanted()
+        core.growing.lsn >= self.due_from(core)
+            || self.due_at(core).is_some_and(|at| core.clock.now >= at)
+            || !core.is_full() && wanted()
     }
 
     /// Whether no checkpoint is under way.
     pub(crate) const fn may_rest(&self) -> bool {
-        self.saving.is_none()
+        self.saving.is_none() && !self.is_encoding()
+    }
+
+    pub(crate) const fn is_encoding(&self) -> bool {
+        self.encoding.is_some()
     }
 
     /// The end of the WAL from which a checkpoint is due, unless something else changes.
     pub(crate) fn due_from(&self, core: &WalCore) -> Lsn {
-        let every = core.options.checkpoint_every.max(self.bytes() * CHECKPOINT_SHARE);
-        let is_periodic = !core.is_full() && self.is_findable();
-        let periodic = Lsn(if is_periodic { self.unsaved_from.0.saturating_add(every) } else { u64::MAX });
-        self.releases_from(core).map_or(periodic, |from| from.min(periodic))
+        if self.frees_space(core) {
+            return self.next_from();
+        }
+        if core.is_full() || !self.is_findable() {
+            return Lsn(u64::MAX);
+        }
+        let affordable = self.unsaved_from.0.saturating_add(self.bytes() * CHECKPOINT_SHARE);
+        let periodic = self.unsaved_from.0.saturating_add(core.options.checkpoint_every);
+        let releases = core.options.steady && self.holds_more_than(core, 0);
+        let releasing = if releases { self.saved_at.0 + core.options.segment_bytes } else { u64::MAX };
+        Lsn(affordable.max(periodic.min(releasing)))
+    }
+
+    /// The time from which a checkpoint is due for the files that it would release, even if nothing is written.
+    pub(crate) fn due_at(&self, core: &WalCore) -> Option<Monotonic> {
+        let is_worth = || self.holds_more_than(core, 2 * RELEASE_PART * self.bytes());
+        let is_possible = core.options.steady && self.may_rest() && core.growing.lsn > self.saved_at;
+        (is_possible && is_worth()).then(|| self.begun_at.after(RELEASE_EVERY))
     }
 
     /// Whether the active segment's first batch names the newest checkpoint. An opening looks there first, so that
@@ -171,57 +203,48 @@ impl Checkpoints {
         self.newest.is_none_or(|k| k.batch == self.segment_names)
     }
 
-    /// The end of the WAL from which a checkpoint is worth writing to free a segment. On a full disk any growth since the
-    /// last checkpoint is enough. Otherwise the WAL must have grown by a segment, or by less if space is short.
-    fn releases_from(&self, core: &WalCore) -> Option<Lsn> {
-        if !self.holds_segment(core) {
-            return None;
-        }
-        if core.is_full() {
-            return Some(self.saved_at.plus(1));
-        }
-        let segment = core.options.segment_bytes;
-        let (step, share) = match core.is_tight() {
-            true => (segment / TIGHT_PART, CHECKPOINT_SHARE),
-            false => (segment, RELEASE_SHARE),
-        };
-        let from = self.saved_at.plus(step).max(self.unsaved_from.plus(self.bytes() * share));
-        (self.is_findable() && core.options.steady).then_some(from)
+    /// Whether the disk is tight, and checkpoints would free more than they take. They then follow each other at once.
+    pub(crate) fn frees_space(&self, core: &WalCore) -> bool {
+        // Large checkpoints leave unused segments of their own behind, for which further ones would follow without end.
+        let is_small = core.is_full() && 2 * self.bytes() < core.options.segment_bytes;
+        core.is_tight() && self.holds_more_than(core, if is_small { 0 } else { 3 * self.bytes() })
     }
 
-    /// Whether a segment would be reclaimed if there were a checkpoint after it.
-    fn holds_segment(&self, core: &WalCore) -> bool {
-        core.files.has_dead(core.active.base())
-            && core.unused_segments().next_back().is_some_and(|(_, file)| file.end >= self.replay_start())
+    /// Whether the unused files that only the kept checkpoints need have more than `bytes`.
+    fn holds_more_than(&self, core: &WalCore, bytes: u64) -> bool {
+        let (mut held, replay_start) = (0, self.replay_start());
+        core.unused_files().filter(|(_, file)| file.needed_until > replay_start).any(|(base, file)| {
+            held += file.end.0 - base.0;
+            held > bytes
+        })
     }
 
     /// The class with which a checkpoint may roll to the next segment. It is that of control records only if the
-    /// checkpoint frees space on a full disk and ends in that segment. A checkpoint of several segments would use up
-    /// those reserved for votes, and then stall.
+    /// checkpoint frees space on a full disk, and leaves half a segment for votes. Otherwise it would use the reserve up,
+    /// and then stall.
     fn class(&self, core: &WalCore) -> RecordClass {
         let left = self.saving.as_ref().map_or(0, |s| s.content.len() - s.put) as u64;
-        let ends = left <= core.options.segment_bytes / 2;
-        if core.is_full() && ends && self.holds_segment(core) {
+        let ends = left + core.options.segment_bytes / 2 <= core.segments.ready_bytes();
+        if core.is_full() && ends && self.holds_more_than(core, 0) {
             RecordClass::Control
         } else {
             RecordClass::Bulk
         }
     }
 
-    /// Begins a checkpoint by copying the state.
+    /// Begins a checkpoint by capturing the state.
     pub(crate) fn begin(&mut self, core: &mut WalCore, save: &mut dyn FnMut(PartitionId, &mut Vec<u8>)) {
         assert!(core.growing.is_empty(), "a checkpoint is of a position between two batches");
         let at = core.growing.lsn;
         let ids: Vec<_> = core.partitions.ids().collect();
         let size = self.newest.map_or(4096, |k| k.bytes as usize);
-        let mut content = Vec::with_capacity(size + size / 8);
-        checkpoint::begin(
-            &mut content,
-            core.link,
+        let content = Vec::with_capacity(size + size / 8);
+        let mut encoder = CheckpointEncoder::new(
+            content,
+            (at, core.link),
             self.newest,
             core.catalog_mark,
             &core.files,
-            at,
             ids.len(),
         );
         let mut state = Vec::new();
@@ -233,11 +256,20 @@ impl Checkpoints {
             if let Some(log) = core.partitions.get(id) {
                 state.clear();
                 save(id, &mut state);
-                checkpoint::partition(&mut content, id, log, &state);
+                encoder.partition(id, log, &state);
             }
         }
         (self.saved_at, self.unsaved_from, self.begun_at) = (at, at, core.clock.now);
-        self.gave_up = false;
+        core.stats.checkpoint_turn_bytes = encoder.out.len() as u64;
+        (self.gave_up, self.encoding) = (false, Some(Box::new(encoder)));
+    }
+
+    /// Encodes the next part of a checkpoint that has begun.
+    pub(crate) fn encode(&mut self, core: &WalCore) {
+        let Some(encoder) = self.encoding.take_if(|encoder| encoder.step(&core.files, ENCODE_BYTES)) else {
+            return;
+        };
+        let (at, content) = (self.saved_at, encoder.out);
         if content.len() as u64 > checkpoint::CHECKPOINT_BYTES_MAX {
             tracing::warn!(
                 bytes = content.len(),
@@ -249,6 +281,7 @@ impl Checkpoints {
             at,
             content,
             put: 0,
+            crc: 0,
             chunks: Vec::new(),
             end: None,
             checked: 0,
@@ -275,7 +308,7 @@ impl Checkpoints {
                 // Corrected below if the batch moves on to the next segment.
                 batch: core.growing.lsn,
                 bytes: saving.content.len() as u64,
-                crc: crc32c::crc32c(&saving.content),
+                crc: saving.crc,
                 chunks: saving.chunks.clone(),
             };
             (RecordKind::CheckpointEnd, saving.chunks.len(), end.encode())
@@ -310,13 +343,13 @@ impl Checkpoints {
             saving.end = Some(CheckpointTrailer { lsn, payload, batch, seq: core.growing.seq });
         } else {
             saving.put += payload.len();
+            saving.crc = crc32c::crc32c_append(saving.crc, &payload);
+            core.stats.checkpoint_written_bytes += payload.len() as u64;
             saving.chunks.push(ChunkPlace { lsn, len: header.payload_len });
         }
         let base = core.active.base();
-        if !saving.pinned.contains(&base)
-            && let Some(file) = core.files.get(base)
-        {
-            file.users += 1;
+        if !saving.pinned.contains(&base) {
+            core.open.pin(base);
             saving.pinned.push(base);
         }
         true
@@ -336,7 +369,7 @@ impl Checkpoints {
         let Some((base, _)) = core.files.holding(lsn) else {
             return self.give_up(core, "its segment is gone");
         };
-        let Some(file) = core.files.get(base).and_then(|f| f.file) else {
+        let Some(file) = core.open.get(base) else {
             return self.give_up(core, "its segment is closed");
         };
         let start = lsn.0 / PAGE * PAGE;
@@ -400,11 +433,7 @@ impl Checkpoints {
 
     fn end(&mut self, core: &mut WalCore) {
         if let Some(saving) = self.saving.take() {
-            for base in saving.pinned {
-                if let Some(file) = core.files.get(base) {
-                    file.users -= 1;
-                }
-            }
+            saving.pinned.into_iter().for_each(|base| core.open.unpin(base));
         }
     }
 

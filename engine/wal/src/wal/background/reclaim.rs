@@ -1,24 +1,28 @@
-//! Reclaiming segments: in any order, and only when nothing needs them any more.
+//! Reclaiming segments and sorted files: in any order, and only when nothing needs them any more.
 //!
-//! A segment is reclaimed when all of these hold:
-//! - It has no live entries: no span and no ref points to it. Low-water marks, truncations and moves bring that about.
-//! - No summary of another segment lies in it, unless the disk is full.
+//! A file is reclaimed when all of these hold:
+//! - It has no live entries: no span and no ref points to it. Low-water marks, truncations, repairs and passes bring that
+//!   about.
 //! - The records that released its entries are durable.
-//! - An opening begins after it, even if the newest checkpoint turns out to be damaged.
+//! - No opening needs it, even if the newest checkpoint turns out to be damaged. An opening reads the segments behind
+//!   its checkpoint, and does not learn of a later switch.
 //! - Durable batches name the checkpoints that make this so.
 //! - No read uses it.
 //!
 //! The file then becomes a spare or is removed. Under its new name it is not part of the WAL.
 
 use super::checkpoint::Checkpoints;
-use super::summary::Summaries;
 use crate::segment::allocator::ReclaimedSegment;
+use crate::segment::name;
 use crate::wal::read::reader::WalReader;
 use crate::wal::wal_core::WalCore;
 use tidelog_types::Lsn;
 
+/// Maximum reclaimed files that wait for their removal. The others stay in the table meanwhile.
+const BACKLOG_MAX: usize = 64;
+
 /// Whether durable batches name the two checkpoints that are kept. Before that an opening would look for the
-/// two that were named before, and the older one of those may need segments that these do not.
+/// two that were named before, and the older one of those may need files that these do not.
 fn are_named(core: &WalCore, checkpoints: &Checkpoints) -> bool {
     // On a full disk there may be no room for a batch until a segment is reclaimed. The last batch that had room may
     // name them.
@@ -27,33 +31,32 @@ fn are_named(core: &WalCore, checkpoints: &Checkpoints) -> bool {
     checkpoints.are_named_before(core.durable_seq) || nowhere
 }
 
-/// Whether a segment would be reclaimed if a batch named the checkpoints that are kept.
+/// Whether a file would be reclaimed if a batch named the checkpoints that are kept.
 pub(crate) fn waits_for_names(core: &WalCore, checkpoints: &Checkpoints) -> bool {
     has_candidate(core, checkpoints) && !checkpoints.are_named()
 }
 
-/// Whether an unused segment lies before the position at which an opening begins.
-pub(crate) fn has_candidate(core: &WalCore, checkpoints: &Checkpoints) -> bool {
-    core.unused_segments().next().is_some_and(|(_, file)| file.end < checkpoints.replay_start())
+/// The unused files that no opening needs.
+fn candidates<'c>(core: &'c WalCore, checkpoints: &Checkpoints) -> impl Iterator<Item = Lsn> + use<'c> {
+    let replay_start = checkpoints.replay_start();
+    core.unused_files().filter(move |(_, file)| file.needed_until <= replay_start).map(|(base, _)| base)
 }
 
-/// Reclaims as many segments as allowed. Returns the base of the newest one.
-pub(crate) fn run(
-    core: &mut WalCore,
-    checkpoints: &Checkpoints,
-    summaries: &mut Summaries,
-    reader: &mut WalReader,
-) -> Option<Lsn> {
-    // An opening starts in the segment that holds the checkpoint's position, even if that is at its very end.
-    let unused = core.unused_segments().take_while(|(_, file)| file.end < checkpoints.replay_start());
-    let unused: Vec<Lsn> = unused.map(|(base, _)| base).collect();
-    let mut reclaimed = None;
-    for base in unused {
+pub(crate) fn has_candidate(core: &WalCore, checkpoints: &Checkpoints) -> bool {
+    candidates(core, checkpoints).next().is_some()
+}
+
+/// Reclaims as many files as allowed.
+pub(crate) fn run(core: &mut WalCore, checkpoints: &Checkpoints, reader: &mut WalReader) {
+    let most = BACKLOG_MAX.saturating_sub(core.segments.backlog());
+    for base in Vec::from_iter(candidates(core, checkpoints).take(most)) {
         // The record that released the last entry may not be durable yet.
         let newest = if core.growing.is_empty() { core.growing.seq - 1 } else { core.growing.seq };
-        let Some(file) = core.files.get(base) else { continue };
+        let Some(file) = core.files.get_mut(base) else { continue };
         let since = *file.unused_since.get_or_insert(newest);
-        if file.users > 0 || core.failed || core.durable_seq < since || !are_named(core, checkpoints) {
+        let summary = (file.summary.is_some() && !name::is_sorted(base)).then(|| name::summary_of(base));
+        let is_read = summary.into_iter().chain([base]).any(|file| core.open.is_pinned(file));
+        if is_read || core.failed || core.durable_seq < since || !are_named(core, checkpoints) {
             continue;
         }
         let Some(removed) = core.files.remove(base) else { continue };
@@ -61,17 +64,13 @@ pub(crate) fn run(
         // not recycled.
         let whole = removed.end.0 - base.0 == core.options.segment_bytes && !removed.unfit;
         let fits = whole && removed.epoch == core.epoch;
-        if removed.hosted > 0 {
-            core.files
-                .summarised_in(base, removed.end)
-                .for_each(|of| summaries.note_damaged(&core.files, of));
-        }
-        summaries.forget(base);
-        reader.forget(base, removed.end);
+        reader.forget(base, &removed);
         core.stats.reclaimed += 1;
-        tracing::debug!(base = base.0, "a segment is given back");
-        core.segments.give_back(ReclaimedSegment { path: removed.path, file: removed.file, fits });
-        reclaimed = Some(base);
+        tracing::debug!(base = base.0, "a file is given back");
+        let (path, file) = (core.path_of(base), core.open.remove(base));
+        core.segments.give_back(ReclaimedSegment { path, file, fits });
+        if let Some(summary) = summary {
+            core.segments.discard(core.path_of(summary), core.open.remove(summary));
+        }
     }
-    reclaimed
 }

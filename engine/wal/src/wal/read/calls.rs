@@ -4,6 +4,7 @@ use crate::error::ReadError;
 use crate::event::{ReadId, RecordRun, Sweep};
 use crate::index::seek::Seek;
 use crate::index::span::EntryLocation;
+use crate::segment::name::is_sorted;
 use crate::wal::Wal;
 use crate::wal::read::job::{READS_MAX, ReadJob};
 use tidelog_io::Io;
@@ -86,13 +87,15 @@ impl Wal {
         self.core.partitions.get(partition).map_or(Index(1), |log| log.floor(seek))
     }
 
-    /// The closest WAL position at or before an entry that is known without reading the disk.
+    /// The closest WAL position at or before an entry that is known without reading the disk. It is 0 in a sorted
+    /// file, whose entries are the oldest.
     pub fn position_of(&mut self, partition: PartitionId, index: Index) -> Option<Lsn> {
         let log = self.core.partitions.get(partition)?;
         match log.find(index)? {
             EntryLocation::Span(at) => log.span(at).map(|span| span.lsn),
+            EntryLocation::Segment { segment, .. } if is_sorted(segment) => Some(Lsn(0)),
             EntryLocation::Segment { segment, .. } => {
-                let summary = self.core.files.peek(segment)?.summary.as_deref();
+                let summary = self.core.files.get(segment)?.summary.as_deref();
                 let spans = self.reader.old_spans(summary, segment, partition, index).unwrap_or_default();
                 Some(spans.iter().find(|span| span.last() >= index).map_or(segment, |span| span.lsn))
             }

@@ -4,9 +4,10 @@
 //! Without this cache, that part would be read once for each partition.
 //!
 //! Partitions that move to another node are read a few at a time. For them, whole extents would be read for a few
-//! entries each, so such reads use single spans.
+//! entries each, so such reads fetch only their own pages. So do clients' reads, and all reads of sorted files.
 
 use crate::event::Sweep;
+use crate::segment::name::is_sorted;
 use crate::wal::read::job::ReadJob;
 use bytes::Bytes;
 use core::time::Duration;
@@ -54,15 +55,17 @@ impl Extents {
     /// readable WAL.
     pub(crate) fn shares(&self, job: &mut ReadJob, end: Lsn) -> bool {
         let block = (self.held_max / EXTENTS_MIN) as u64 / PAGE * PAGE;
-        let Sweep { others, paced } = job.sweep;
-        let crowded = (others * OPERATION_BYTES) as u64 >= Sweep::NEAR_BYTES;
-        // The job's spans are all that the partition has in `bytes_max` of the WAL.
-        let is_thin = (others + 1) * job.cost_by_spans(OPERATION_BYTES) < job.bytes_max;
-        if paced && job.is_sparse() && is_thin {
-            job.keep_first_span();
-        }
+        let (bytes, spans) = job.near(Sweep::NEAR_BYTES);
+        // All partitions of the sweep would together pay more for their own pages than for the whole stretch.
+        let is_cheaper = job.sweep.others * (bytes + spans * OPERATION_BYTES) >= Sweep::NEAR_BYTES as usize;
+        let is_sparse = bytes < Sweep::NEAR_BYTES as usize / 4;
         // A read that failed on the device is retried with `bytes_max` 1, and is not shared.
-        (job.is_sparse() || crowded && job.bytes_max > 1) && block > 0 && job.align(block, end)
+        is_cheaper
+            && is_sparse
+            && job.bytes_max > 1
+            && !is_sorted(job.base)
+            && block > 0
+            && job.align(block, end)
     }
 
     /// Returns the first part of a read that lies in a cached extent, with that extent's bytes.

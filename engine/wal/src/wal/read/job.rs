@@ -1,6 +1,6 @@
 //! A read of older entries from the disk: which bytes it reads, and which records it takes from them.
 //!
-//! A read is one disk operation over one extent of one segment. It may return fewer entries than requested, but at
+//! A read fetches the pages of its spans in one file, with one operation for each extent. It may return fewer entries than requested, but at
 //! least one. Each record is verified (both checksums, partition, index, generation) and compared with the index as it
 //! is when the bytes arrive, so entries that were truncated meanwhile are not returned.
 
@@ -17,6 +17,8 @@ use tidelog_types::{Generation, Index, Lsn, PartitionId, RecordHeader};
 const PAGE: u64 = PAGE_BYTES as u64;
 /// Maximum reads in flight.
 pub(crate) const READS_MAX: usize = 64;
+/// Maximum extents of one read.
+pub(crate) const EXTENTS_MAX: usize = 32;
 /// Maximum restarts of a read whose entries were truncated.
 pub(crate) const TRIES_MAX: u8 = 3;
 /// Maximum retries of a read after a device error.
@@ -42,14 +44,10 @@ pub(crate) enum ReadPurpose {
     /// A call of `read`.
     #[default]
     Caller,
-    /// Compaction, which moves the entries.
-    Move,
-    /// Compaction, which measures a segment's live bytes.
-    Measure,
+    /// A pass, which reads raw bytes.
+    Sort,
     /// Scrubbing, which verifies the bytes.
     Scrub,
-    /// The rebuilding of a segment's summary.
-    Summary,
 }
 
 /// A read under way.
@@ -68,11 +66,14 @@ pub(crate) struct ReadJob {
     pub(crate) bytes_max: usize,
     pub(crate) tries: u8,
     pub(crate) repeats: u8,
-    /// Base of the segment read from.
+    /// The position of the file read from.
     pub(crate) base: Lsn,
-    /// The range that is read, in whole pages.
+    /// The first range that is read, in whole pages.
     pub(crate) extent: Lsn,
     pub(crate) extent_bytes: usize,
+    /// The further ranges, and their bytes as they arrive.
+    pub(crate) further: Vec<(Lsn, usize)>,
+    pub(crate) fetched: Vec<(Lsn, Bytes)>,
     /// Whether the extent is cached for other partitions.
     pub(crate) shared: bool,
     pub(crate) sweep: Sweep,
@@ -102,17 +103,19 @@ impl ReadJob {
             base: Lsn(0),
             extent: Lsn(0),
             extent_bytes: 0,
+            further: Vec::new(),
+            fetched: Vec::new(),
             shared: false,
             sweep: Sweep::default(),
             spans: Vec::new(),
         }
     }
 
-    /// A read of raw bytes of the segment at `base`.
-    pub(crate) fn raw(base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
+    /// A read of raw bytes of the file at `base`.
+    pub(crate) fn raw(purpose: ReadPurpose, base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
         ReadJob {
             stage: ReadStage::Raw,
-            purpose: ReadPurpose::Scrub,
+            purpose,
             base,
             extent,
             extent_bytes: bytes,
@@ -131,9 +134,7 @@ impl ReadJob {
         let first = self.spans.first().is_some_and(says);
         let alike = self.spans.iter().take_while(|span| says(span) == first).count();
         self.spans.truncate(alike);
-        let (_, stop) = self.range();
-        let bytes = stop.0.saturating_sub(self.extent.0).next_multiple_of(PAGE_BYTES as u64);
-        self.extent_bytes = self.extent_bytes.min(bytes as usize); // not more than it was
+        self.choose_extents(1);
         (first, self.reaches())
     }
 
@@ -158,14 +159,15 @@ impl ReadJob {
         self.spans.len() > 1
     }
 
-    /// Whether most of the extent belongs to other partitions.
-    pub(crate) fn is_sparse(&self) -> bool {
-        let own: usize = self.spans.iter().map(|span| span.held as usize).sum();
-        self.has_several_spans() && own < self.extent_bytes / 4
+    /// The bytes of the spans that lie within `distance` of the first, and their number.
+    pub(crate) fn near(&self, distance: u64) -> (usize, usize) {
+        let from = self.range().0;
+        let near = self.spans.iter().take_while(|span| (from..from.plus(distance)).contains(&span.lsn));
+        near.fold((0, 0), |(bytes, count), span| (bytes + span.bytes as usize, count + 1))
     }
 
     /// Aligns the read to the whole block in which it begins, up to `end`, and drops the spans beyond it. Returns
-    /// `false` if the first span reaches beyond the block; only that span is read then.
+    /// `false`, and changes nothing, if the first span reaches beyond the block.
     pub(crate) fn align(&mut self, block: u64, end: Lsn) -> bool {
         let begins = self.range().0.0 / block * block;
         let (from, to) = (begins.max(self.base.0), (begins + block).min(end.0 / PAGE * PAGE));
@@ -173,22 +175,27 @@ impl ReadJob {
         if fit > 0 {
             self.spans.truncate(fit);
             (self.extent, self.extent_bytes) = (Lsn(from), (to - from) as usize); // less than a block
-        } else {
-            self.keep_first_span();
         }
         fit > 0
     }
 
-    /// Limits the read to the pages of its first span.
-    pub(crate) fn keep_first_span(&mut self) {
-        self.spans.truncate(1);
-        let bytes = self.range().1.0.saturating_sub(self.extent.0);
-        self.extent_bytes = bytes.next_multiple_of(PAGE) as usize; // of one span
-    }
-
-    /// The cost in bytes of reading each span by itself, if an operation counts for `operation_bytes`.
-    pub(crate) fn cost_by_spans(&self, operation_bytes: usize) -> usize {
-        self.spans.iter().map(|span| span.bytes as usize + operation_bytes).sum()
+    /// Makes the read fetch the pages of its spans, in at most `most` extents. The spans beyond those are dropped.
+    pub(crate) fn choose_extents(&mut self, most: usize) {
+        let mut extents = Vec::new();
+        let fits = |span: &&LookupSpan| {
+            cover(&mut extents, span);
+            // The results are told apart by their positions.
+            let is_new =
+                |(from, _): &(Lsn, usize)| extents.iter().filter(|extent| extent.0 == *from).count() == 1;
+            let fits = extents.len() <= most && extents.last().is_some_and(is_new);
+            extents.truncate(extents.len() - usize::from(!fits));
+            fits
+        };
+        let fit = self.spans.iter().take_while(fits).count();
+        self.spans.truncate(fit);
+        (self.extent, self.extent_bytes) =
+            if extents.is_empty() { (self.base, 0) } else { extents.remove(0) };
+        self.further = extents;
     }
 
     /// The part of this read within an extent, or `None` if it does not begin there.
@@ -207,34 +214,27 @@ impl ReadJob {
         })
     }
 
-    /// Chooses which of `spans` to read in the segment at `base .. end`. The first span must hold the first entry.
-    /// Returns `false` if there is nothing to read.
+    /// Chooses which of `spans` to read in the file at `base .. end`, so that their pages are at most `bytes_max`. The
+    /// first span must hold the first entry. Returns `false` if there is nothing to read.
     pub(crate) fn plan(&mut self, spans: impl Iterator<Item = LookupSpan>, (base, end): (Lsn, Lsn)) -> bool {
         self.spans.clear();
-        let page = PAGE_BYTES as u64;
-        let (mut start, mut stop) = (0, Lsn(0));
+        let (mut extents, mut bytes) = (Vec::new(), 0);
         for span in spans {
-            let begins = match self.spans.last() {
-                None => {
-                    start = span.lsn.0 / page * page;
-                    true
-                }
-                Some(before) => {
-                    before.last().next() == span.first
-                        && span.lsn.0 >= start
-                        && span.end().0.saturating_sub(start) <= self.bytes_max as u64
-                }
-            };
-            if !begins || span.is_damaged() || span.first > self.last || span.lsn < base || span.end() > end {
+            if span.is_damaged() || span.first > self.last || span.lsn < base || span.end() > end {
                 break;
             }
-            stop = stop.max(span.end());
+            bytes += cover(&mut extents, &span);
+            if self
+                .spans
+                .last()
+                .is_some_and(|before| before.last().next() != span.first || bytes > self.bytes_max)
+            {
+                break;
+            }
             self.spans.push(span);
         }
-        self.stage = ReadStage::Entries;
-        self.base = base;
-        self.extent = Lsn(start);
-        self.extent_bytes = stop.0.saturating_sub(start).next_multiple_of(page) as usize; // bounded by bytes_max or one span
+        (self.stage, self.base) = (ReadStage::Entries, base);
+        self.further.clear();
         !self.spans.is_empty()
     }
 
@@ -266,25 +266,29 @@ impl ReadJob {
         self.spans.first().is_some_and(|s| s.last() >= self.first)
     }
 
-    /// Takes the records out of the extent's bytes. If a search skips all of them, the run is empty and begins behind
+    /// Takes the records out of the first extent's bytes and the fetched ones. If a search skips all of them, the run is empty and begins behind
     /// them.
-    pub(crate) fn extract(&self, bytes: &Bytes) -> Result<RecordRun, DamagedEntries> {
+    pub(crate) fn extract(&self, first: &Bytes) -> Result<RecordRun, DamagedEntries> {
         let mut run = RecordRun {
             first: self.first,
             last: Index::ZERO,
             prev_generation: Generation::ZERO,
             pieces: Default::default(),
             bytes: 0,
-            read_bytes: self.extent_bytes,
+            read_bytes: self.extent_bytes + self.further.iter().map(|(_, bytes)| bytes).sum::<usize>(),
         };
-        let mut pending: Option<(usize, usize)> = None;
+        // Adjacent records are one piece.
+        let mut pending: Option<(&Bytes, usize, usize)> = None;
         let mut next = self.first;
         'spans: for span in &self.spans {
-            let mut at = (span.lsn.0 - self.extent.0) as usize; // within the extent
+            let further = self.further.iter().find(|extent| contains(**extent, span));
+            let fetched = further.and_then(|(from, _)| self.fetched.iter().find(|(at, _)| at == from));
+            let (extent, bytes) = fetched.map_or((self.extent, first), |(at, bytes)| (*at, bytes));
+            let mut at = (span.lsn.0 - extent.0) as usize; // within the extent
             let end = at + span.bytes as usize;
             let mut expected = span.first;
             while expected <= span.last() && expected <= self.last {
-                let lsn = Lsn(self.extent.0 + at as u64);
+                let lsn = extent.plus(at as u64);
                 // A damaged header hides the records after it. Entries before the first requested one are not reported,
                 // because they may have a good copy elsewhere by now.
                 let index = expected.max(next);
@@ -317,12 +321,12 @@ impl ReadJob {
                         run.last = next;
                         next = next.next();
                         pending = match pending {
-                            Some((start, stop)) if stop == at => Some((start, at + len)),
+                            Some((of, start, stop)) if std::ptr::eq(of, bytes) && stop == at => {
+                                Some((of, start, at + len))
+                            }
                             other => {
-                                if let Some((start, stop)) = other {
-                                    run.pieces.push(bytes.slice(start..stop));
-                                }
-                                Some((at, at + len))
+                                run.pieces.extend(other.map(|(of, start, stop)| of.slice(start..stop)));
+                                Some((bytes, at, at + len))
                             }
                         };
                     }
@@ -331,10 +335,28 @@ impl ReadJob {
                 at += len;
             }
         }
-        if let Some((start, stop)) = pending {
-            run.pieces.push(bytes.slice(start..stop));
-        }
+        run.pieces.extend(pending.map(|(of, start, stop)| of.slice(start..stop)));
         Ok(run)
+    }
+}
+
+fn contains((from, bytes): (Lsn, usize), span: &LookupSpan) -> bool {
+    from <= span.lsn && span.end() <= from.plus(bytes as u64)
+}
+
+/// Adds the pages of a span to `extents`: to the last one, if at most one page lies between. Returns the added bytes.
+fn cover(extents: &mut Vec<(Lsn, usize)>, span: &LookupSpan) -> usize {
+    let (from, to) = (span.lsn.0 / PAGE * PAGE, span.end().0.next_multiple_of(PAGE));
+    match extents.last_mut() {
+        Some((start, bytes)) if (start.0..=start.0 + *bytes as u64 + PAGE).contains(&from) => {
+            let added = ((to - start.0) as usize).saturating_sub(*bytes); // within a read
+            *bytes += added;
+            added
+        }
+        _ => {
+            extents.push((Lsn(from), (to - from) as usize)); // of one span
+            (to - from) as usize
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod calls;
 mod extents;
+mod gather;
 pub(crate) mod job;
 pub(crate) mod reader;
 pub(crate) mod tail_cache;

@@ -1,38 +1,41 @@
 //! Reading entries, from recent batches in memory or from the disk.
 //!
-//! A read of an old segment takes up to three steps, each one operation:
-//! 1. The piece of the segment's summary that has the partition's spans, unless it is in memory.
-//! 2. If the summary is damaged, all of the segment.
+//! A read of an old segment or of a sorted file takes up to three steps:
+//! 1. The piece of the file's summary that has the partition's spans, unless it is in memory.
+//! 2. If the summary is damaged, all of the file. A pass then replaces the file.
 //! 3. The entries.
 //!
 //! A search by offset or time takes the same steps. Each of them raises its lower bound, and the last one skips the
 //! entries before the target.
 //!
 //! The index is consulted again between two steps, because entries may have been truncated or moved. The WAL's own
-//! reads (for compaction, the scrubber or a damaged summary) take the same steps; [`ReadPurpose`] says who gets the result.
+//! reads (for the scrubber or a pass) come here too; [`ReadPurpose`] says who gets the result.
 
 use crate::batch::frozen::{BatchExtent, OffsetPieces};
 use crate::error::ReadError;
 use crate::event::WalEvent;
 use crate::event::{ReadId, RecordRun};
-use crate::format::visit_summary;
+use crate::format::{PieceStart, visit_summary};
 use crate::index::seek::Seek;
 use crate::index::span::{EntryLocation, LookupSpan};
 use crate::index::summary_cache::{Block, SummaryCache};
 use crate::scan::segment_scan::SegmentScan;
-use crate::segment::table::SummaryPiece;
+use crate::segment::contents::Health;
+use crate::segment::name;
+use crate::segment::table::{SegmentFile, SummaryPiece};
 use crate::wal::Wal;
 use crate::wal::operations::PendingOp;
 use crate::wal::read::extents::Extents;
+use crate::wal::read::gather::Gathers;
 use crate::wal::read::job::{READS_MAX, REPEATS_MAX, ReadJob, ReadPurpose, ReadStage, TRIES_MAX};
 use crate::wal::read::tail_cache::{RunBuilder, TailCache};
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use std::sync::Arc;
-use tidelog_io::{Io, IoError, Op, OpenMode, Output};
+use tidelog_io::{Io, IoError, IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::record::{self, HEADER_BYTES};
-use tidelog_types::{Index, Lsn, Monotonic, PartitionId, Position, RecordHeader, RecordKind};
+use tidelog_types::record;
+use tidelog_types::{Incarnation, Index, Lsn, Monotonic, PartitionId, Position, RecordHeader, RecordKind};
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
@@ -47,6 +50,7 @@ pub(crate) struct WalReader {
     extents: Extents,
     /// Reads that resume when another read ends or a batch is submitted.
     waiting: Vec<ReadJob>,
+    gathers: Gathers,
     /// Reads in flight.
     in_flight: usize,
     /// Whether a read is scanning a whole segment.
@@ -61,6 +65,7 @@ impl WalReader {
             summaries: SummaryCache::default(),
             extents,
             waiting: Vec::new(),
+            gathers: Gathers::default(),
             in_flight: 0,
             scanning: false,
         }
@@ -96,16 +101,11 @@ impl WalReader {
         self.tail.insert(frozen, pieces, durable, self.extents.held());
     }
 
-    /// Drops the cached summary blocks of the reclaimed segment at `base .. end`.
-    pub(crate) fn forget(&mut self, base: Lsn, end: Lsn) {
-        self.summaries.forget(base, end);
-    }
-
-    /// A piece of a summary, if it is in memory.
-    pub(crate) fn summary_piece(&mut self, piece: SummaryPiece) -> Option<Bytes> {
-        match self.summaries.get(piece.lsn)? {
-            Block::Piece(piece) => Some(piece.bytes.clone()),
-            Block::SegmentSpans(_) => None,
+    /// Drops the cached spans of the reclaimed file at `base`.
+    pub(crate) fn forget(&mut self, base: Lsn, file: &SegmentFile) {
+        self.summaries.forget(base, base.plus(1));
+        if let Some(last) = file.summary.iter().flatten().last() {
+            self.summaries.forget(file.summary_start(base), last.end());
         }
     }
 
@@ -118,7 +118,7 @@ impl WalReader {
         partition: PartitionId,
         first: Index,
     ) -> Result<Arc<Vec<LookupSpan>>, SummaryPiece> {
-        // A scanned segment is cached under its base. No piece lies there, because a segment begins with its header.
+        // A scanned file is cached under its base. No piece lies there, because it begins with a header or an entry.
         if let Some(spans) = self.summaries.spans(base, partition, base) {
             return Ok(spans);
         }
@@ -212,14 +212,8 @@ impl Wal {
                 Ok(run) => self.scrubber.entries_read(core, job, run),
                 Err(error) => self.scrubber.read_failed(core, job, error),
             },
-            // A successful scan is handled in `looked_up`, so this one has failed.
-            ReadPurpose::Summary => self.summaries.give_up(job.base),
-            ReadPurpose::Move => self.compaction.entries_read(core, job.partition, job.last, result),
-            ReadPurpose::Measure => {
-                if let Err(error) = result {
-                    self.compaction.piece_failed(core, &error);
-                }
-            }
+            // The bytes of a raw read are delivered in `read_done`, so this one has failed.
+            ReadPurpose::Sort => self.sorter.read_done(job.extent, result.map(|_| Bytes::new())),
         }
     }
 
@@ -278,7 +272,7 @@ impl Wal {
 
     /// Plans a read of entries up to `last` in the old segment at `base`.
     fn plan_old(&mut self, io: &mut dyn Io, mut job: ReadJob, base: Lsn, last: Index) {
-        let Some(file) = self.core.files.peek(base) else {
+        let Some(file) = self.core.files.get(base) else {
             return self.answer(&job, Err(ReadError::Closed));
         };
         let end = file.end;
@@ -291,7 +285,7 @@ impl Wal {
         }
         let spans = match self.reader.old_spans(file.summary.as_deref(), base, job.partition, job.first) {
             Ok(spans) => spans,
-            Err(piece) => return self.read_piece(io, job, piece),
+            Err(piece) => return self.read_piece(io, job, base, piece),
         };
         if let Some(seek) = job.seek {
             let count = spans.partition_point(|s| s.first <= live);
@@ -308,7 +302,7 @@ impl Wal {
         }
         if matches!(self.reader.summaries.get(base), Some(Block::SegmentSpans(_))) {
             let (partition, index) = (job.partition, job.first);
-            let (file, why) = (self.path_of(base), "the entry is not in its segment".into());
+            let (file, why) = (self.core.path_of(base), "the entry is not in its segment".into());
             let through = index;
             return self
                 .answer(&job, Err(ReadError::Damaged { file, offset: 0, partition, index, through, why }));
@@ -320,7 +314,7 @@ impl Wal {
     fn answer_damaged(&mut self, job: &ReadJob, lsn: Lsn, last: Index) {
         let base = self.core.files.holding(lsn).map_or(lsn, |(base, _)| base);
         let error = ReadError::Damaged {
-            file: self.path_of(base),
+            file: self.core.path_of(base),
             offset: lsn.0 - base.0,
             partition: job.partition,
             index: job.first,
@@ -330,28 +324,11 @@ impl Wal {
         self.answer(job, Err(error));
     }
 
-    fn path_of(&self, base: Lsn) -> std::path::PathBuf {
-        self.core.files.peek(base).map(|f| f.path.clone()).unwrap_or_default()
-    }
-
-    pub(crate) fn read_piece(&mut self, io: &mut dyn Io, mut job: ReadJob, piece: SummaryPiece) {
-        let Some((base, _)) = self.core.files.holding(piece.lsn) else {
-            // The segment with the piece was reclaimed on a full disk, or a crash has lost the summary's copy.
-            if job.purpose == ReadPurpose::Measure {
-                return self.compaction.piece_read(&mut self.core, &mut self.summaries, false);
-            }
-            let Some(EntryLocation::Segment { segment, .. }) =
-                self.core.partitions.get(job.partition).and_then(|log| log.find(job.first))
-            else {
-                return self.answer(&job, Err(ReadError::Closed));
-            };
-            self.summaries.note_damaged(&self.core.files, segment);
-            return self.scan_segment(io, job, segment);
-        };
-        job.base = base;
+    /// Reads a piece of the summary of the file at `base`.
+    fn read_piece(&mut self, io: &mut dyn Io, mut job: ReadJob, base: Lsn, piece: SummaryPiece) {
+        job.base = if name::is_sorted(base) { base } else { name::summary_of(base) };
         job.extent = Lsn(piece.lsn.0 / PAGE * PAGE);
-        let bytes = piece.lsn.0 + HEADER_BYTES as u64 + u64::from(piece.len) - job.extent.0;
-        job.extent_bytes = bytes.next_multiple_of(PAGE) as usize; // a piece
+        job.extent_bytes = (piece.end().0 - job.extent.0).next_multiple_of(PAGE) as usize; // a piece
         job.stage = ReadStage::Summary(piece);
         job.shared = job.purpose == ReadPurpose::Caller;
         if job.shared && self.reader.extents.is_reading(&job) {
@@ -360,9 +337,9 @@ impl Wal {
         self.begin_read(io, job);
     }
 
-    /// Scans the whole segment at `base`, because its summary is unavailable.
-    pub(crate) fn scan_segment(&mut self, io: &mut dyn Io, mut job: ReadJob, base: Lsn) {
-        let Some(file) = self.core.files.peek(base) else {
+    /// Scans the whole file at `base`, because its summary is unavailable.
+    fn scan_segment(&mut self, io: &mut dyn Io, mut job: ReadJob, base: Lsn) {
+        let Some(file) = self.core.files.get(base) else {
             return self.answer(&job, Err(ReadError::Closed));
         };
         if self.reader.scanning && job.purpose == ReadPurpose::Caller {
@@ -371,27 +348,14 @@ impl Wal {
             return self.answer(&job, Err(ReadError::Busy));
         }
         job.shared = false;
-        tracing::warn!(file = %file.path.display(), "a segment's summary is damaged; the segment is read instead");
-        let cluster = self.core.options.cluster_tag;
-        let scan = SegmentScan::new(self.core.options.store, file.seq, file.epoch, cluster, (base, file.end));
+        let scan = SegmentScan::new(&self.core.options, base, file);
+        tracing::warn!(file = %self.core.path_of(base).display(), "the summary is damaged; the whole file is read instead");
+        self.core.files.note_damage(base, Health::Damaged);
         self.reader.scanning = true;
         job.base = base;
         (job.extent, job.extent_bytes) = scan.extent();
         job.stage = ReadStage::Segment(Box::new(scan));
         self.begin_read(io, job);
-    }
-
-    /// Starts a scan of the next segment whose summary is damaged, so that the summary can be rewritten.
-    pub(crate) fn read_for_summary(&mut self, io: &mut dyn Io) {
-        let busy = self.reader.scanning || self.reader.is_busy() || self.summaries.is_writing();
-        if self.core.failed || self.core.is_full() || busy {
-            return;
-        }
-        if let Some(base) = self.summaries.next_damaged(&self.core.files) {
-            let mut job = ReadJob::new(ReadId(0), PartitionId(0), Index::ZERO, Index::ZERO, 0);
-            job.purpose = ReadPurpose::Summary;
-            self.scan_segment(io, job, base);
-        }
     }
 
     /// Reads entries from the disk, unless another partition's read provides them.
@@ -412,6 +376,13 @@ impl Wal {
                 None => {}
             }
             job.shared = shared;
+        }
+        if !job.shared {
+            job.choose_extents(if job.purpose == ReadPurpose::Caller {
+                self.reader.gathers.room()
+            } else {
+                1
+            });
         }
         self.begin_read(io, job);
     }
@@ -440,56 +411,95 @@ impl Wal {
         if scrubbed && !self.scrubber.begins_in_damage(&self.core, &mut job) {
             return;
         }
-        let Some(entry) = self.core.files.get(job.base) else {
+        if self.core.files.get(name::owner(job.base)).is_none() {
             return self.answer(&job, Err(ReadError::Closed));
-        };
-        entry.users += 1;
+        }
+        self.core.open.pin(job.base);
         self.reader.in_flight += 1;
         if job.shared {
             self.reader.extents.begin(&job);
         }
-        match entry.file {
-            Some(_) => self.submit_read(io, job),
-            None => {
-                let path = entry.path.clone();
-                self.core.submit(
-                    io,
-                    PendingOp::OpenForRead(Box::new(job)),
-                    Op::Open { path, mode: OpenMode::Read },
-                );
-            }
+        if self.core.open.get(job.base).is_some() {
+            return self.submit_read(io, job);
         }
+        let open = Op::Open { path: self.core.path_of(job.base), mode: OpenMode::Read };
+        self.core.submit(io, PendingOp::OpenForRead(Box::new(job)), open);
     }
 
     fn submit_read(&mut self, io: &mut dyn Io, job: ReadJob) {
-        let Some(file) = self.core.files.get(job.base).and_then(|f| f.file) else {
+        let Some(file) = self.core.open.get(job.base) else {
             return self.end_read(job, Err(ReadError::Closed));
         };
-        let op =
-            Op::Read { file, offset: job.extent.0 - job.base.0, buffer: io.buffers().take(job.extent_bytes) };
-        self.core.stats.disk_reads += 1;
-        self.core.submit(io, PendingOp::Read(Box::new(job)), op);
+        let (core, base, first) = (&mut self.core, job.base, (job.extent, job.extent_bytes));
+        let mut submit = |pending, (extent, bytes): (Lsn, usize)| {
+            core.stats.disk_reads += 1;
+            core.stats.disk_read_bytes += bytes as u64;
+            let buffer = io.buffers().take(bytes);
+            core.submit(io, pending, Op::Read { file, offset: extent.0 - base.0, buffer });
+        };
+        if job.further.is_empty() || !matches!(job.stage, ReadStage::Entries) {
+            return submit(PendingOp::Read(Box::new(job)), first);
+        }
+        let extents = [&[first], &job.further[..]].concat();
+        let read = self.reader.gathers.begin(job);
+        extents.into_iter().for_each(|extent| submit(PendingOp::ReadExtent(read, extent.0), extent));
+    }
+
+    #[inline(never)]
+    pub(crate) fn extent_read(
+        &mut self,
+        io: &mut dyn Io,
+        read: u64,
+        extent: Lsn,
+        result: Result<Output, IoError>,
+    ) {
+        if let Some((job, result)) = self.reader.gathers.take(read, extent, result) {
+            self.read_done(io, job, result);
+        }
     }
 
     #[inline(never)]
     pub(crate) fn opened_for_read(&mut self, io: &mut dyn Io, job: ReadJob, result: Result<Output, IoError>) {
         match result {
             Ok(Output::Opened { file, .. }) => {
-                let already = self.core.files.get(job.base).is_some_and(|f| f.file.is_some());
-                let surplus = if already {
-                    Some(file)
-                } else {
-                    self.core.files.opened(job.base, file);
-                    self.core.files.surplus(self.core.active.base())
-                };
-                if let Some(file) = surplus {
+                let open = &mut self.core.open;
+                if let Some(file) =
+                    open.insert(job.base, file).or_else(|| open.surplus(self.core.active.base()))
+                {
                     self.core.submit(io, PendingOp::Closing, Op::CloseFile { file });
                 }
                 self.submit_read(io, job);
             }
             Ok(_) => self.end_read(job, Err(ReadError::Closed)),
+            Err(error) if error.kind == IoErrorKind::NotFound && !self.core.failed => {
+                self.missing(io, job, error)
+            }
             Err(e) => self.end_read(job, Err(ReadError::Io(e))),
         }
+    }
+
+    /// Ends the read of a file that is gone. A missing summary is treated like a damaged one.
+    fn missing(&mut self, io: &mut dyn Io, job: ReadJob, error: IoError) {
+        let is_summary = name::owner(job.base) != job.base;
+        self.core
+            .files
+            .note_damage(name::owner(job.base), if is_summary { Health::Damaged } else { Health::Missing });
+        if job.is_raw() {
+            return self.end_read(job, Err(ReadError::Io(error)));
+        } else if is_summary {
+            return self.looked_up(io, job, &Bytes::new());
+        }
+        let (partition, index) = (job.partition, job.first);
+        let Some(log) = self.core.partitions.get(partition) else {
+            return self.end_read(job, Err(ReadError::Closed));
+        };
+        let last = log
+            .next_in(job.base, index, job.last)
+            .filter(|run| run.0 == index)
+            .map_or(job.reaches(), |run| run.1);
+        let (file, through) = (self.core.path_of(job.base), log.last_of_generation(index, last).max(index));
+        let why = "the file is missing".into();
+        self.end_read(job, Err(ReadError::Damaged { file, offset: 0, partition, index, through, why }));
     }
 
     fn end_read(&mut self, job: ReadJob, result: Result<RecordRun, ReadError>) {
@@ -505,20 +515,26 @@ impl Wal {
         if matches!(job.stage, ReadStage::Segment(_)) {
             self.reader.scanning = false;
         }
-        if let Some(file) = self.core.files.get(job.base) {
-            file.users -= 1;
-        }
+        self.core.open.unpin(job.base);
     }
 
     #[inline(never)]
     pub(crate) fn read_done(&mut self, io: &mut dyn Io, mut job: ReadJob, result: Result<Output, IoError>) {
         // Retry, so that a transient error does not count as damage, after which a single voter would take no appends.
-        let failed = result.as_ref().is_err_and(|e| e.kind == tidelog_io::IoErrorKind::Device);
+        let failed = result.as_ref().is_err_and(|e| e.kind == IoErrorKind::Device);
         if failed && matches!(job.stage, ReadStage::Entries) && job.repeats < REPEATS_MAX && !self.core.failed
         {
             self.release(&job);
             job.repeats += 1;
             return self.plan_read(io, job);
+        }
+        if job.purpose == ReadPurpose::Sort {
+            self.release(&job);
+            let bytes = match result {
+                Ok(Output::Read { buffer, bytes }) => Ok(buffer.freeze().slice(..bytes)),
+                other => Err(other.err().map_or(ReadError::Closed, ReadError::Io)),
+            };
+            return self.sorter.read_done(job.extent, bytes);
         }
         if job.purpose == ReadPurpose::Scrub && !job.is_looking_up() {
             self.release(&job);
@@ -532,12 +548,12 @@ impl Wal {
             Ok(Output::Read { buffer, bytes }) => (buffer, bytes),
             Ok(_) => return self.end_read(job, Err(ReadError::Closed)),
             // An unreadable summary is treated like a damaged one.
-            Err(e) if looked_up && e.kind == tidelog_io::IoErrorKind::Device => {
+            Err(e) if looked_up && e.kind == IoErrorKind::Device => {
                 return self.looked_up(io, job, &Bytes::new());
             }
             // Retry with one span. The unreadable page may lie between the spans, or affect only some of them.
             Err(e)
-                if e.kind == tidelog_io::IoErrorKind::Device
+                if e.kind == IoErrorKind::Device
                     && !self.core.failed
                     && (job.shared || job.has_several_spans()) =>
             {
@@ -545,10 +561,10 @@ impl Wal {
                 job.bytes_max = 1;
                 return self.plan_read(io, job);
             }
-            Err(e) if e.kind == tidelog_io::IoErrorKind::Device && !self.core.failed => {
+            Err(e) if e.kind == IoErrorKind::Device && !self.core.failed => {
                 // Unreadable bytes count as damage.
                 let error = ReadError::Damaged {
-                    file: self.path_of(job.base),
+                    file: self.core.path_of(job.base),
                     offset: job.extent.0 - job.base.0,
                     partition: job.partition,
                     index: job.first,
@@ -588,7 +604,7 @@ impl Wal {
             self.reader.extents.keep(job.extent, data.clone(), self.core.clock.now);
         }
         let result = job.extract(&data).map_err(|damage| ReadError::Damaged {
-            file: self.path_of(job.base),
+            file: self.core.path_of(job.base),
             offset: damage.lsn.0 - job.base.0,
             partition: job.partition,
             index: damage.index,
@@ -608,31 +624,18 @@ impl Wal {
             ReadStage::Entries | ReadStage::Raw => {}
             ReadStage::Summary(piece) => {
                 self.release(&job);
-                let measuring = job.purpose == ReadPurpose::Measure;
+                let base = name::owner(job.base);
                 let from = (piece.lsn.0 - job.extent.0) as usize; // below a page
-                match verified_piece(data.get(from..).unwrap_or_default(), data, self.core.options.store) {
-                    payload if measuring => {
-                        let whole = payload.is_some();
-                        if let Some(payload) = payload {
-                            self.reader.summaries.insert(piece.lsn, Block::piece(payload));
-                        }
-                        self.compaction.piece_read(&mut self.core, &mut self.summaries, whole);
+                let record = data.get(from..).unwrap_or_default();
+                if let Some(payload) = verified_piece(record, self.core.options.store, base, &piece) {
+                    self.reader.summaries.insert(piece.lsn, Block::piece(data.slice_ref(payload)));
+                    return self.plan_read(io, job);
+                }
+                match self.core.partitions.get(job.partition).and_then(|log| log.find(job.first)) {
+                    Some(EntryLocation::Segment { segment, .. }) if segment == base => {
+                        self.scan_segment(io, job, base)
                     }
-                    Some(payload) => {
-                        self.reader.summaries.insert(piece.lsn, Block::piece(payload));
-                        self.plan_read(io, job);
-                    }
-                    None => {
-                        let place =
-                            self.core.partitions.get(job.partition).and_then(|log| log.find(job.first));
-                        match place {
-                            Some(EntryLocation::Segment { segment, .. }) => {
-                                self.summaries.note_damaged(&self.core.files, segment);
-                                self.scan_segment(io, job, segment);
-                            }
-                            _ => self.plan_read(io, job),
-                        }
-                    }
+                    _ => self.plan_read(io, job),
                 }
             }
             ReadStage::Segment(mut scan) => {
@@ -642,25 +645,26 @@ impl Wal {
                     job.stage = ReadStage::Segment(scan);
                     return self.submit_read(io, job);
                 }
-                job.stage = ReadStage::Segment(Box::new(SegmentScan::empty()));
+                self.reader.summaries.insert(job.base, Block::SegmentSpans(Arc::new(scan.spans())));
+                job.stage = ReadStage::Segment(scan);
                 self.release(&job);
-                let found = Arc::new(scan.spans());
-                self.summaries.write_again(&self.core, job.base, &found);
-                self.reader.summaries.insert(job.base, Block::SegmentSpans(found));
-                if job.purpose != ReadPurpose::Summary {
-                    self.plan_read(io, job);
-                }
+                self.plan_read(io, job);
             }
         }
     }
 }
 
-/// The payload of a summary's record, if the record is valid.
-fn verified_piece(record: &[u8], all: &Bytes, store: tidelog_types::Incarnation) -> Option<Bytes> {
-    let (header, payload) = RecordHeader::decode_record(record).ok()?;
-    let head = visit_summary(payload, &mut |_, _| {}).ok()?;
-    if header.kind != RecordKind::Summary || head.store != store || header.index.0 != head.base.0 {
-        return None;
-    }
-    Some(all.slice_ref(payload))
+/// The payload of the record at the start of `bytes`, if it is that `piece` of the summary of the file at `base`.
+pub(crate) fn verified_piece<'b>(
+    bytes: &'b [u8],
+    store: Incarnation,
+    base: Lsn,
+    piece: &SummaryPiece,
+) -> Option<&'b [u8]> {
+    let (header, payload) = RecordHeader::decode_record(bytes).ok()?;
+    let mut first = None;
+    let head =
+        visit_summary(payload, &mut |id, span| _ = first.get_or_insert(PieceStart::of(id, &span))).ok()?;
+    let found = (header.kind, header.payload_len, head.store, head.base, first.unwrap_or_default());
+    (found == (RecordKind::Summary, piece.len, store, base, piece.first)).then_some(payload)
 }

@@ -60,13 +60,13 @@ impl Scrubber {
         while !core.failed && self.headers.writing.is_none() {
             let Some(damaged) = self.headers.waiting.front() else { return };
             let (base, seq) = (damaged.base, damaged.header.segment_seq);
-            let Some(file) = core.files.get(base).filter(|file| file.seq == seq) else {
+            if core.files.get(base).is_none_or(|file| file.seq != seq) {
                 // The segment was reclaimed.
                 self.headers.waiting.pop_front();
                 continue;
-            };
-            file.users += 1;
-            let path = file.path.clone();
+            }
+            core.open.pin(base);
+            let path = core.path_of(base);
             self.headers.writing = Some((base, None));
             core.submit(io, PendingOp::OpenHeader, Op::Open { path, mode: OpenMode::ReadWrite });
         }
@@ -112,9 +112,7 @@ impl Scrubber {
         if let Some(error) = error {
             tracing::warn!(segment = base.0, %error, "a copy of a segment's header could not be written again");
         }
-        if let Some(held) = core.files.get(base) {
-            held.users -= 1;
-        }
+        core.open.unpin(base);
         if let Some(file) = file {
             core.submit(io, PendingOp::Closing, Op::CloseFile { file });
         }

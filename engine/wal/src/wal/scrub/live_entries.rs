@@ -51,7 +51,7 @@ impl Scrubber {
                 }
             }
             if todo.len() > RANGES_MAX {
-                tracing::warn!(base = base.0, "more to read than is remembered: the next pass goes on");
+                tracing::warn!(base = base.0, "more to read than is remembered: the next round goes on");
                 break;
             }
         }
@@ -198,7 +198,7 @@ impl Scrubber {
         let log = core.partitions.get(partition);
         let Some(generation) = log.and_then(|log| log.generation_at(first)) else { return };
         let base = core.files.holding(lsn).map_or(lsn, |(base, _)| base);
-        let file = core.files.peek(base).map(|file| file.path.clone()).unwrap_or_default();
+        let file = core.path_of(base);
         let offset = lsn.0 - base.0;
         let error = ReadError::Damaged { file, offset, partition, index: first, through: last, why };
         self.stats.lost += last.0.saturating_sub(first.0) + 1;
@@ -212,6 +212,7 @@ impl Scrubber {
         if job.is_raw() {
             return match core.failed {
                 true => {}
+                false if self.phase == ScrubPhase::Records => self.records_read(core, Err(error.to_string())),
                 false => self.skip_segment(core, job.base, &error),
             };
         }
@@ -271,7 +272,7 @@ impl Scrubber {
         };
         let mut live = run.whole_records();
         live.retain(|(header, _)| there(header));
-        if !live.is_empty() && !core.put_moves(&live, RecordClass::Bulk) {
+        if !live.is_empty() && !core.put_moves(&live) {
             return false;
         }
         self.readable.pop_front();

@@ -15,24 +15,29 @@
 //! - A new checkpoint is begun if an opening would have to read the range.
 //!
 //! Nothing is written in place, because a torn write would damage its neighbour. The one exception is a copy of a
-//! segment's header (`header`). A damaged summary is rewritten at the WAL's end (`background::summary`). Damage to
-//! bytes that nothing needs is only counted.
+//! segment's header (`header`). Damage to bytes that nothing needs is only counted.
+//!
+//! After the segments come their summaries and the sorted files, which are plain records (`records`). A file with any
+//! damage there is left to the sorter, which copies its readable entries and reports the others.
 //!
 //! An entry is reported damaged only if the index still pointed to the damaged bytes after they were read. The scrubber
 //! pins nothing between two reads, and skips a segment that is reclaimed meanwhile. A restart begins a new pass.
 
 pub(crate) mod header;
 pub(crate) mod live_entries;
+mod records;
 pub(crate) mod verifier;
 
 use crate::batch::frozen::BatchLink;
 use crate::event::RecordRun;
 use crate::format::{BATCHES_START, BatchHeader, SegmentHeader};
+use crate::scan::record_walk::RecordWalk;
 use crate::scan::scanner::belongs;
+use crate::segment::name::is_sorted;
 use crate::wal::Wal;
 use crate::wal::background::checkpoint::Checkpoints;
-use crate::wal::background::summary::Summaries;
-use crate::wal::read::job::ReadJob;
+use crate::wal::background::sort::PassFindings;
+use crate::wal::read::job::{ReadJob, ReadPurpose};
 use crate::wal::scrub::header::HeaderRepairs;
 use crate::wal::scrub::verifier::{ScrubDamage, SegmentEnd, Verifier};
 use crate::wal::wal_core::WalCore;
@@ -70,7 +75,7 @@ pub struct ScrubStats {
     pub moved: u64,
     /// Damaged places that held nothing still needed.
     pub superseded: u64,
-    /// Damaged segment summaries and header copies that were rewritten.
+    /// Damaged summaries, sorted files and copies of headers that were replaced.
     pub rewritten: u64,
     /// A description of the last damage found.
     pub last: String,
@@ -90,6 +95,8 @@ enum ScrubPhase {
     Batches,
     /// Read the live entries in its damaged ranges.
     Entries,
+    /// Read a summary or a sorted file.
+    Records,
 }
 
 /// A range that was found damaged, and whether it held anything still needed.
@@ -115,6 +122,8 @@ pub(crate) struct Scrubber {
     /// The end position, epoch and last batch of the previous segment.
     link: Option<(Lsn, u64, BatchLink)>,
     verifier: Option<Verifier>,
+    /// The walk over the records of the file at `at`.
+    records: Option<RecordWalk>,
     reading: bool,
     /// The number of pages still to be read singly after a read error.
     by_page: usize,
@@ -156,7 +165,7 @@ impl Wal {
             if next.is_none_or(|at| self.core.clock.now < at) {
                 return;
             }
-            let read = self.scrubber.step(&mut self.core, &mut self.checkpoints, &mut self.summaries);
+            let read = self.scrubber.step(&mut self.core, &mut self.checkpoints);
             match read {
                 Some(job) if job.is_raw() => self.begin_read(io, job),
                 Some(job) => self.start_read(io, job),
@@ -176,9 +185,10 @@ impl Scrubber {
         &self.stats
     }
 
-    /// Counts a damaged summary that was rewritten.
-    pub(crate) fn note_rewritten(&mut self) {
-        self.stats.rewritten += 1;
+    /// Counts the damage that the sorter has dealt with.
+    pub(crate) const fn note_pass(&mut self, findings: PassFindings) {
+        self.stats.lost += findings.lost;
+        self.stats.rewritten += findings.mended;
     }
 
     /// Whether no finding waits for a write or a checkpoint.
@@ -198,12 +208,7 @@ impl Scrubber {
     }
 
     /// Advances by one step, and returns the read that it needs.
-    fn step(
-        &mut self,
-        core: &mut WalCore,
-        checkpoints: &mut Checkpoints,
-        summaries: &mut Summaries,
-    ) -> Option<ReadJob> {
+    fn step(&mut self, core: &mut WalCore, checkpoints: &mut Checkpoints) -> Option<ReadJob> {
         match self.phase {
             ScrubPhase::Resting => {
                 (self.began, self.at, self.link) = (core.clock.now, Lsn(0), None);
@@ -224,27 +229,20 @@ impl Scrubber {
                 }
                 None => self.next_segment(core),
             },
-            ScrubPhase::Batches => return self.read_batches(core, checkpoints, summaries),
+            ScrubPhase::Batches => return self.read_batches(core, checkpoints),
             ScrubPhase::Entries => return self.read_entries(core),
+            ScrubPhase::Records => return self.read_records(core),
         }
         None
     }
 
-    /// Moves to the next segment at or after the position, or ends the pass if there is none.
+    /// Moves to the next segment at or after the position, or to the other files if there is none.
     fn next_segment(&mut self, core: &WalCore) {
         self.close_segment();
-        let base = core.files.iter().map(|(base, _)| base).find(|base| *base >= self.at);
-        let base = base.filter(|base| *base < self.until);
-        let every = core.options.scrub_every;
+        let base =
+            core.files.iter_from(self.at).next().map(|(base, _)| base).filter(|base| *base < self.until);
         self.header_pages = None;
-        match base {
-            Some(base) => (self.at, self.phase) = (base, ScrubPhase::Head),
-            None => {
-                self.phase = ScrubPhase::Resting;
-                self.stats.passes += 1;
-                self.next_at = self.began.after(every).max(core.clock.now.after(PAUSE_MIN));
-            }
-        }
+        (self.at, self.phase) = base.map_or((Lsn(0), ScrubPhase::Records), |base| (base, ScrubPhase::Head));
     }
 
     /// Finishes the current segment, and counts its harmless damage as superseded.
@@ -263,8 +261,9 @@ impl Scrubber {
     /// The current segment and the next one. Returns `None` if the current one was reclaimed.
     fn segments(&self, core: &WalCore) -> Option<(Lsn, Option<Lsn>)> {
         let at = self.at;
-        core.files.peek(at)?;
-        let next = core.files.iter().map(|(base, _)| base).find(|base| *base > at);
+        core.files.get(at)?;
+        let next =
+            core.files.iter_from(at.plus(1)).next().map(|(base, _)| base).filter(|base| !is_sorted(*base));
         Some((at, next))
     }
 
@@ -281,7 +280,7 @@ impl Scrubber {
     fn read(&mut self, core: &WalCore, base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
         self.charge(core, bytes);
         self.reading = true;
-        ReadJob::raw(base, extent, bytes)
+        ReadJob::raw(ReadPurpose::Scrub, base, extent, bytes)
     }
 
     /// Charges a read of `bytes` against the rate, which delays the next read.
@@ -313,13 +312,13 @@ impl Scrubber {
                     }
                 }
                 if there < asked
-                    && let Some(file) = core.files.get(base)
+                    && let Some(file) = core.files.get_mut(base)
                 {
                     file.unfit = true;
                 }
             }
             (ScrubPhase::Batches, Err(error)) if error.kind == IoErrorKind::Device => {
-                if let Some(file) = core.files.get(base) {
+                if let Some(file) = core.files.get_mut(base) {
                     file.unfit = true;
                 }
                 if self.by_page > 0 {
@@ -332,6 +331,7 @@ impl Scrubber {
                 }
             }
             (ScrubPhase::Batches, Err(error)) => self.skip_segment(core, base, error),
+            (ScrubPhase::Records, result) => self.records_read(core, result.map_err(IoError::to_string)),
             (ScrubPhase::Resting | ScrubPhase::Entries, _) => {}
         }
     }
@@ -396,7 +396,7 @@ impl Scrubber {
 
     /// Derives the end of this segment's batches from the start of the next segment.
     fn next_read(&mut self, core: &WalCore, next: Lsn, result: Result<&[u8], &IoError>) {
-        let own = core.files.peek(self.at).map(|file| (file.epoch, file.end, file.written));
+        let own = core.files.get(self.at).map(|file| (file.epoch, file.end, file.written));
         let known = known_segment(core, next);
         let (Some((epoch, end, written)), Some(known)) = (own, known) else { return self.next_segment(core) };
         let bytes = result.unwrap_or_default();
@@ -418,14 +418,9 @@ impl Scrubber {
         self.phase = ScrubPhase::Batches;
     }
 
-    fn read_batches(
-        &mut self,
-        core: &mut WalCore,
-        checkpoints: &mut Checkpoints,
-        summaries: &mut Summaries,
-    ) -> Option<ReadJob> {
+    fn read_batches(&mut self, core: &mut WalCore, checkpoints: &mut Checkpoints) -> Option<ReadJob> {
         let (base, durable) = (self.at, core.durable);
-        if core.files.peek(base).is_none() {
+        if core.files.get(base).is_none() {
             // The segment was reclaimed.
             self.next_segment(core);
             return None;
@@ -438,11 +433,7 @@ impl Scrubber {
         verifier.reach(durable);
         let damage = verifier.found();
         let (extent, over) = (verifier.extent(most), verifier.is_over());
-        // Compaction does not spare a damaged segment for having been moved before.
-        if damage.iter().any(|damage| !damage.maybe) {
-            core.files.usage(base).into_iter().for_each(|usage| usage.moved_in = 0);
-        }
-        self.take_damage(core, checkpoints, summaries, base, damage);
+        self.take_damage(core, checkpoints, base, damage);
         match extent {
             Some((from, bytes)) => return Some(self.read(core, base, from, bytes)),
             None if over => self.begin_entries(core, base),
@@ -454,7 +445,7 @@ impl Scrubber {
 
     /// Records and logs a damaged place. An opening should avoid reading anything before `to`.
     fn note_damage(&mut self, core: &WalCore, base: Lsn, lsn: Lsn, to: Lsn, what: &str) {
-        let file = core.files.peek(base).map(|file| file.path.display().to_string()).unwrap_or_default();
+        let file = core.path_of(base).display().to_string();
         self.stats.last = format!("{file}: byte {}: {what}", lsn.0 - base.0);
         tracing::warn!(place = self.stats.last, "scrubbing found a damaged range");
         self.behind = self.behind.max(to);
@@ -464,7 +455,6 @@ impl Scrubber {
         &mut self,
         core: &WalCore,
         checkpoints: &mut Checkpoints,
-        summaries: &mut Summaries,
         base: Lsn,
         damage: Vec<ScrubDamage>,
     ) {
@@ -493,13 +483,6 @@ impl Scrubber {
                 }
                 None => self.restate.extend(core.partitions.ids()),
             }
-            let summed = core.files.iter().find(|(_, file)| {
-                file.summary.as_ref().is_some_and(|pieces| pieces.iter().any(|p| from <= p.lsn && p.lsn < to))
-            });
-            if let Some((of, _)) = summed {
-                tracing::warn!(segment = of.0, "the summary of this segment is damaged");
-                summaries.note_damaged(&core.files, of);
-            }
         }
     }
 
@@ -515,7 +498,7 @@ impl Scrubber {
 
 /// The segment's expected header, built from the segment table.
 fn known_segment(core: &WalCore, base: Lsn) -> Option<SegmentHeader> {
-    let file = core.files.peek(base)?;
+    let file = core.files.get(base)?;
     Some(SegmentHeader {
         base,
         bytes: file.end.0 - base.0,

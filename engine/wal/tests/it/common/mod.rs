@@ -2,6 +2,7 @@
 
 #![allow(unreachable_pub)]
 
+mod bare;
 mod judge;
 mod model;
 mod random;
@@ -9,9 +10,10 @@ mod reading;
 pub mod scripts;
 mod told;
 
+pub use bare::Bare;
 pub use judge::judge;
 pub use model::{Act, Part, State, brief, kept};
-pub use reading::{batches, checkpoints, segments};
+pub use reading::{batches, checkpoints, segments, summaries};
 pub use told::ReplayRecorder;
 
 use bytes::Bytes;
@@ -173,8 +175,6 @@ pub struct Rig {
     pub durable_events: u64,
     /// The lost entries, as the last opening reported them.
     pub lost: BTreeMap<(u64, u64), bool>,
-    /// Partitions for which snapshots were requested.
-    pub wanted: Vec<u64>,
     /// Whether each opening is compared with the tools' report (invariant 23). This must be off if the disk may answer
     /// two reads differently.
     pub foretold: bool,
@@ -206,7 +206,6 @@ impl Rig {
             next_read: 0,
             durable_events: 0,
             lost: BTreeMap::new(),
-            wanted: Vec::new(),
             foretold: true,
             saves: true,
         }
@@ -585,7 +584,6 @@ impl Rig {
                 }
                 WalEvent::Full => self.full = true,
                 WalEvent::SpaceBack => self.full = false,
-                WalEvent::SnapshotWanted { partition } => self.wanted.push(partition.0),
                 WalEvent::Damaged { partition, first, last, generation, .. } => {
                     for index in first.0..=last.0 {
                         assert_eq!(self.now[&partition.0].position(index).generation, generation);

@@ -28,6 +28,14 @@ pub fn segments(rig: &Rig) -> Vec<String> {
     files
 }
 
+/// The names of the summaries of a WAL's segments, in order.
+pub fn summaries(rig: &Rig) -> Vec<String> {
+    let mut files: Vec<_> =
+        rig.world.files(NODE).into_iter().map(|f| f.0).filter(|f| f.ends_with(".summary")).collect();
+    files.sort_unstable();
+    files
+}
+
 /// The checkpoints that the WAL's batches name or contain.
 #[derive(Default, Debug)]
 pub struct Checkpoints {

@@ -127,7 +127,7 @@ pub fn stream(rig: &mut Rig, partitions: u64, count: u64, keep: u64) {
     rig.drain();
 }
 
-/// A deterministic load that causes a summary, checkpoints, moves and recycled segments.
+/// A deterministic load that causes a summary, checkpoints, a pass and recycled segments.
 pub fn busy(rig: &mut Rig) {
     for partition in 10..14 {
         let _ = rig.entry(partition, &[7; 300]);
@@ -144,10 +144,10 @@ pub fn busy_to_the_end(rig: &mut Rig) {
     busy(rig);
     let stats = rig.wal().stats();
     assert!(stats.summaries > 0 && stats.checkpoints > 1, "{stats:?}");
-    assert!(stats.reclaimed > 1 && stats.moved_records > 0, "{stats:?}");
+    assert!(stats.reclaimed > 1 && stats.sorted_files > 0, "{stats:?}");
 }
 
 /// Options with which [`busy`] causes all its background work.
 pub fn busy_options() -> Options {
-    Options { log_bytes_target: 600 << 10, checkpoint_every: 150 << 10, ..super::tiny() }
+    Options { log_bytes_target: 0, checkpoint_every: 150 << 10, ..super::tiny() }
 }
