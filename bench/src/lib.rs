@@ -33,6 +33,7 @@ pub mod rounds;
 mod scratch;
 pub mod site;
 pub mod slow;
+pub mod storage;
 pub mod sweep;
 pub mod target;
 pub mod tune;

@@ -10,8 +10,9 @@ from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, u
 from handshakes import connections, storm
 from members import members
 from monitoring import monitoring
+from storage import storage
 from store import remote_wal
 from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, levels, shards, replace, tails, members, backup, connections]
-rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, monitoring, trust, storm], WITH_TLS)
+rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, monitoring, storage, trust, storm], WITH_TLS)

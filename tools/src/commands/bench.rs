@@ -4,6 +4,7 @@ mod compare;
 pub(crate) mod node;
 mod place;
 mod report;
+mod storage;
 mod suite;
 mod workload;
 
@@ -25,6 +26,9 @@ pub(crate) enum Command {
     /// Run all workloads on this host, and write a result file and an HTML page
     #[command(after_help = suite::EXAMPLES)]
     Suite(Box<suite::Args>),
+    /// Count the bytes read and written, the memory and the start of a WAL that keeps much data
+    #[command(after_help = storage::EXAMPLES)]
+    Storage(storage::Args),
     /// Compare two result files, or let two configurations or programs take turns
     #[command(after_help = compare::EXAMPLES)]
     Compare(compare::Args),
@@ -37,6 +41,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Workload(workload) => workload.run(),
         Command::Suite(args) => suite::run(&args),
+        Command::Storage(args) => storage::run(args),
         Command::Compare(args) => compare::run(args),
         Command::Report(args) => report::run(args),
     }

@@ -37,6 +37,7 @@ mod silence;
 mod slow;
 mod stalled;
 mod states;
+mod storage;
 mod transfer;
 mod tune;
 

@@ -22,6 +22,10 @@ impl Refs {
         refs.insert(at, new);
     }
 
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, |refs| refs.capacity() * size_of::<SegmentRef>())
+    }
+
     /// Gives back the memory of refs that are gone.
     pub(crate) fn shrink(&mut self) {
         match self.0.as_mut().and_then(Arc::get_mut) {

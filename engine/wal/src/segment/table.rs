@@ -173,6 +173,12 @@ impl SegmentTable {
         Some(removed)
     }
 
+    /// Bytes of memory, if the nodes of the maps are half full.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let pieces = |file: &SegmentFile| file.summary.as_deref().map_or(0, size_of_val);
+        self.iter_from(Lsn(0)).map(|(_, file)| 2 * size_of::<(Lsn, SegmentFile)>() + pieces(file)).sum()
+    }
+
     /// Bytes of all files.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes

@@ -214,6 +214,12 @@ impl Wal {
         self.core.files.bytes() + self.core.segments.ready_bytes()
     }
 
+    /// Bytes of memory that grow with the stored data: the refs, and the table of files. The call visits all of them.
+    pub fn index_bytes(&self) -> usize {
+        let refs = self.core.partitions.iter().map(|(_, log)| log.refs.memory_bytes());
+        refs.sum::<usize>() + self.core.files.memory_bytes()
+    }
+
     /// Whether entries are refused because there is no space.
     pub const fn is_full(&self) -> bool {
         self.core.is_full()

@@ -1,0 +1,172 @@
+//! A WAL on a real disk, and the turns that a shard would give it.
+
+use crate::error::BenchError;
+use core::time::Duration;
+use tidelog_io::{BackEnd, Io, IoOptions, Wait, open_back_end};
+use tidelog_types::{
+    EntryMeta, Generation, Index, NodeId, Offset, PartitionId, Position, RecordHeader, RecordKind,
+    ReplicatedMs, Ticket,
+};
+use tidelog_wal::{Busy, LostEntries, Options, ReadError, ReadId, RecordRun, Replay, Wal, WalEvent};
+
+const GENERATION: Generation = Generation(1);
+/// Maximum bytes of one read, as a client's page has.
+const READ_BYTES: usize = 1 << 20;
+
+/// The counts need nothing of a replay.
+struct Ignored;
+
+impl Replay for Ignored {
+    fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
+    fn truncate(&mut self, _: PartitionId, _: Position) {}
+    fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
+    fn damaged(&mut self, _: PartitionId, _: LostEntries) {}
+    fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
+    fn high_water(&mut self, _: PartitionId, _: Index) {}
+    fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
+}
+
+fn failed(error: impl std::fmt::Display) -> BenchError {
+    BenchError::Target(format!("the WAL: {error}"))
+}
+
+pub(super) struct Driver {
+    io: Box<dyn Io>,
+    options: Options,
+    pub(super) wal: Wal,
+    ticket: u64,
+    /// The last payload, and its checksum.
+    payload: (Vec<u8>, u32),
+    answer: Option<Result<RecordRun, ReadError>>,
+    /// The entries that were appended, and their bytes with their headers.
+    pub(super) entries: u64,
+    pub(super) bytes: u64,
+}
+
+impl Driver {
+    pub(super) fn open(options: Options) -> Result<Driver, BenchError> {
+        let open = |kind| open_back_end(kind, &IoOptions::default());
+        let mut io = open(BackEnd::Uring).or_else(|_| open(BackEnd::Blocking))?;
+        let (wal, ..) = Wal::open(&mut *io, options.clone(), &mut Ignored).map_err(failed)?;
+        let (payload, answer) = Default::default();
+        Ok(Driver { io, options, wal, ticket: 0, payload, answer, entries: 0, bytes: 0 })
+    }
+
+    pub(super) const fn budget(&self) -> u64 {
+        self.options.log_bytes_target
+    }
+
+    fn turn(&mut self) -> Result<(), BenchError> {
+        let (io, wal) = (&mut *self.io, &mut self.wal);
+        wal.flush_saving(io, &mut |_, _| {});
+        let (mut completions, mut events) = (Vec::new(), Vec::new());
+        let latest = io.clock().now.after(Duration::from_millis(100));
+        io.poll(Wait::Until(wal.deadline().map_or(latest, |at| at.min(latest))), &mut completions);
+        completions.into_iter().for_each(|completion| wal.complete(io, completion, &mut events));
+        wal.tick(io, &mut events);
+        for event in events {
+            match event {
+                WalEvent::Read { result, .. } => self.answer = Some(result),
+                WalEvent::Failed { error } => return Err(failed(error)),
+                WalEvent::Damaged { error, .. } => return Err(failed(error)),
+                WalEvent::Full => return Err(BenchError::Full(self.options.dir.clone())),
+                WalEvent::Durable { .. } | WalEvent::SpaceBack => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats a call until the WAL takes it.
+    fn insist(
+        &mut self,
+        call: impl Fn(&mut Wal, Ticket, &[u8]) -> Result<(), Busy>,
+    ) -> Result<(), BenchError> {
+        self.ticket += 1;
+        while call(&mut self.wal, Ticket(self.ticket), &self.payload.0).is_err() {
+            self.turn()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn append(&mut self, partition: u64, bytes: usize) -> Result<(), BenchError> {
+        let (id, last) = (PartitionId(partition), self.wal.last(PartitionId(partition)));
+        if last == Position::ZERO {
+            self.insist(|wal, ticket, _| wal.append_hard_state(ticket, id, GENERATION, None))?;
+        }
+        if self.payload.0.len() != bytes {
+            self.payload.0 = vec![b'x'; bytes];
+            self.payload.1 = crc32c::crc32c(&self.payload.0);
+        }
+        let header = RecordHeader {
+            index: last.index.next(),
+            generation: GENERATION,
+            prev_generation: last.generation,
+            offset: Offset(last.index.0),
+            timestamp: ReplicatedMs(self.io.clock().wall.get()),
+            payload_len: bytes as u32,
+            payload_crc: self.payload.1,
+            ..RecordHeader::new(RecordKind::Data, id)
+        };
+        (self.entries, self.bytes) = (self.entries + 1, self.bytes + header.record_bytes() as u64);
+        self.insist(|wal, ticket, payload| wal.append_entry(ticket, &header, payload))
+    }
+
+    pub(super) fn trim(&mut self, partition: u64, first: u64) -> Result<(), BenchError> {
+        self.insist(|wal, ticket, _| wal.append_low_water(ticket, PartitionId(partition), Index(first)))
+    }
+
+    /// Waits until all that was appended is durable.
+    pub(super) fn sync(&mut self) -> Result<(), BenchError> {
+        let batch = self.wal.growing_batch() - u64::from(self.wal.growing_bytes() == 0);
+        while self.wal.durable_batch() < batch {
+            self.turn()?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the WAL has no more work.
+    pub(super) fn settle(&mut self) -> Result<(), BenchError> {
+        self.turn()?;
+        while self.wal.deadline().is_some() || !self.wal.is_drained() {
+            self.turn()?;
+        }
+        Ok(())
+    }
+
+    /// Opens the WAL again. Returns the most bytes that an opening of it reads: its checkpoint, the batches up to the
+    /// next one, and a segment in which it looks for the checkpoint.
+    pub(super) fn open_again(&mut self) -> Result<u64, BenchError> {
+        let stats = self.wal.stats();
+        // No checkpoint is due now, so the next one lies as far ahead as it can.
+        while self.wal.stats().checkpoint_written_bytes == stats.checkpoint_written_bytes {
+            self.append(u64::MAX - 1, self.wal.message_bytes_max() / 2)?;
+        }
+        self.wal.close(&mut *self.io);
+        let (wal, report, _) =
+            Wal::open(&mut *self.io, self.options.clone(), &mut Ignored).map_err(failed)?;
+        self.wal = wal;
+        Ok(stats.checkpoint_bytes + report.bytes + self.options.segment_bytes)
+    }
+
+    /// Reads the entries `first ..= last`. Returns the bytes from the disk for each byte of their payloads.
+    pub(super) fn replay(&mut self, partition: u64, first: u64, last: u64) -> Result<f64, BenchError> {
+        self.settle()?;
+        let (before, mut next, mut payload) = (self.wal.stats().disk_read_bytes, Index(first), 0);
+        while next.0 <= last {
+            self.wal.read(&mut *self.io, ReadId(0), PartitionId(partition), next, Index(last), READ_BYTES);
+            while self.answer.is_none() {
+                self.turn()?;
+            }
+            if let Some(run) = self.answer.take().transpose().map_err(failed)? {
+                let records = tidelog_types::record::in_pieces(&run.pieces).map_while(Result::ok);
+                payload += records.map(|(header, ..)| u64::from(header.payload_len)).sum::<u64>();
+                next = run.last.next();
+            }
+        }
+        Ok((self.wal.stats().disk_read_bytes - before) as f64 / payload as f64)
+    }
+
+    pub(super) fn close(mut self) {
+        self.wal.close(&mut *self.io);
+    }
+}
