@@ -481,8 +481,8 @@ fn keep_committed(message: &mut PeerBody, records: &mut Bytes, metas: &mut Vec<E
     }
 }
 
-/// Starts a disk read for a peer. Returns `false` if the partition was queued instead. An `urgent` read waits neither
-/// for its turn nor for the rate limit.
+/// Starts a disk read for a peer. Returns `false` if the partition was queued instead. An `urgent` read does not wait
+/// for the rate limit.
 fn begin_read(
     cx: &mut Context<'_>,
     (id, peer): (PartitionId, NodeId),

@@ -6,7 +6,7 @@
 //! however many reads are requested.
 
 use super::PendingRead;
-use super::sweeps::Sweeps;
+use super::sweeps::{SweepTurn, Sweeps};
 use super::wal_load::{CatchUp, WalLoad};
 use crate::mailbox::origin::Origin;
 use crate::model::transport::QueueLevel;
@@ -103,14 +103,13 @@ impl ReadScheduler {
     fn sweeps_at(&self, load: &WalLoad, now: Monotonic) -> impl Iterator<Item = (NodeId, Monotonic)> {
         let is_for =
             |node: NodeId| move |read: &ReadFor| matches!(read, ReadFor::Peer { peer, .. } if *peer == node);
-        let rests = move |peer: &NodeId| {
+        let rests = move |(peer, _): &(NodeId, bool)| {
             self.in_flight.len() < READS_MAX && !self.in_flight.values().any(is_for(*peer))
         };
         let paced = self.catch_up.is_paced(load, now);
-        self.sweeps
-            .peers()
-            .filter(rests)
-            .map(move |peer| (peer, if paced { self.catch_up.next_at(peer) } else { now }))
+        self.sweeps.peers().filter(rests).map(move |(peer, is_urgent)| {
+            (peer, if paced && !is_urgent { self.catch_up.next_at(peer) } else { now })
+        })
     }
 
     /// Whether [`Self::deadline`] may name a time.
@@ -154,8 +153,7 @@ impl ReadScheduler {
     }
 
     /// Registers a disk read for a lagging peer, and returns it with its size and its place in the sweep. Returns `None`
-    /// if the partition was queued instead, at `position` in the WAL. An `urgent` read waits neither for its turn nor for
-    /// the rate limit.
+    /// if the partition was queued instead, at `position` in the WAL. An `urgent` read does not wait for the rate limit.
     pub(crate) fn start_for_peer(
         &mut self,
         load: &WalLoad,
@@ -165,15 +163,18 @@ impl ReadScheduler {
         urgent: bool,
         position: impl FnOnce() -> Lsn,
     ) -> Option<(ReadId, usize, Sweep)> {
-        let paced = !urgent && self.catch_up.is_paced(load, now);
+        let turn = self.sweeps.take_turn(peer, partition);
+        let paced = !urgent && !turn.is_some_and(|turn| turn.is_urgent) && self.catch_up.is_paced(load, now);
         let bytes = if paced { self.catch_up.may_read(load, now, peer, bytes_max) } else { bytes_max };
-        if let Some(others) =
-            self.sweeps.take_turn(peer, partition).or(urgent.then_some(0)).filter(|_| bytes > 0)
+        if let Some(SweepTurn { others, .. }) = turn.filter(|_| bytes > 0)
             && let Some(read) = self.start(ReadFor::Peer { partition, peer })
         {
+            if !paced {
+                self.catch_up.forgive(peer);
+            }
             return Some((read, bytes, Sweep { others, paced }));
         }
-        self.sweeps.wait(peer, partition, position);
+        self.sweeps.wait(peer, partition, urgent, position);
         None
     }
 
@@ -333,17 +334,35 @@ mod tests {
     }
 
     #[test]
-    fn a_read_for_a_peer_waits_for_the_sweep_unless_it_is_urgent() {
+    fn a_read_for_a_peer_waits_for_the_sweep() {
         let (mut reads, load) = (ReadScheduler::new(0), WalLoad::default());
         let start = |reads: &mut ReadScheduler, peer, urgent| {
             reads.start_for_peer(&load, NOW, (P, NodeId(peer)), 100, urgent, || Lsn(0)).is_some()
         };
-        assert!(start(&mut reads, 3, true) && !start(&mut reads, 2, false));
+        assert!(!start(&mut reads, 2, false));
         assert_eq!(reads.deadline(&load, NOW), Some(NOW));
         let mut admitted = Vec::new();
         reads.sweep(&load, NOW, |id| admitted.push(id));
         assert_eq!(admitted, [P]);
         assert!(start(&mut reads, 2, false) && !start(&mut reads, 2, false));
         assert_eq!(reads.deadline(&load, NOW), None, "one read for the peer is in flight");
+    }
+
+    /// Regression: urgent reads left the sweep, so each read whole blocks, and the peer never caught up.
+    #[test]
+    fn an_urgent_read_stays_in_the_sweep_and_ignores_the_rate() {
+        let (mut reads, mut load, peer) = (ReadScheduler::new(1), WalLoad::default(), NodeId(2));
+        load.observe(NOW, 1);
+        reads.charge(&load, NOW, peer, 1 << 20);
+        let start = |reads: &mut ReadScheduler, id, urgent| {
+            reads.start_for_peer(&load, NOW, (PartitionId(id), peer), 100, urgent, || Lsn(0)).map(|it| it.2)
+        };
+        assert!(start(&mut reads, 0, false).is_none() && reads.deadline(&load, NOW) > Some(NOW));
+        assert!(start(&mut reads, 1, true).is_none() && reads.deadline(&load, NOW) == Some(NOW));
+        reads.sweep(&load, NOW, |_| {});
+        for (id, urgent) in [(0, false), (1, true)] {
+            assert!(start(&mut reads, id, urgent).is_some_and(|sweep| sweep.others == 1 && !sweep.paced));
+        }
+        assert!(reads.catch_up.next_at(peer) <= NOW, "later reads do not pay for these");
     }
 }

@@ -84,6 +84,11 @@ impl CatchUp {
         self.next_at.get(&peer).copied().unwrap_or_default()
     }
 
+    /// Forgets the bytes that were read for a peer. Reads without a limit would otherwise delay the later ones for long.
+    pub(super) fn forgive(&mut self, peer: NodeId) {
+        self.next_at.remove(&peer);
+    }
+
     /// Records that `bytes` were read for a peer.
     pub(super) fn has_read(&mut self, load: &WalLoad, now: Monotonic, peer: NodeId, bytes: usize) {
         let rate = self.rate.max(load.rate.saturating_mul(2)).max(1);
