@@ -387,7 +387,8 @@ configuration! {
         bytes: u64 = Bootstrap, Size(0, 1 << 50, 1), Given("0B");
 
         /// Most bytes of a partition's log that are kept for a replica that is behind, although a snapshot or the
-        /// start of the log would free them. A replica that does not lead keeps as much, in case it is elected. A
+        /// start of the log would free them. A replica that does not lead keeps as much, in case it is elected,
+        /// until its leader reports that all replicas have the entries. A
         /// replica that is further behind begins its log anew behind the removed records; with a state machine it
         /// needs a snapshot. On a disk that is short of space these entries give way, so a configuration needs no
         /// space for them.

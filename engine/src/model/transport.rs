@@ -144,8 +144,21 @@ pub struct PeerMessage {
 
 /// The maximum number of ended leaderships in one shard heartbeat.
 pub const ENDED_MAX: usize = 1000;
-/// The maximum number of high-water marks in one shard heartbeat.
-pub const MARKS_MAX: usize = 2000;
+/// The maximum number of [`LeaderMarks`] in one shard heartbeat.
+pub const MARKS_MAX: usize = 1500;
+
+/// A leader's news for one follower in a shard heartbeat. An index of 0 is no news.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LeaderMarks {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The leader's generation.
+    pub generation: Generation,
+    /// The high-water mark, for a follower that has confirmed every entry up to it.
+    pub high_water: Index,
+    /// The last entry below the log start that all replicas have confirmed.
+    pub replicated: Index,
+}
 
 /// A shard heartbeat, the answer to one, or both.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -162,8 +175,8 @@ pub struct ShardHeartbeat {
     pub disk: DiskState,
     /// Leaderships in which the sender has stopped leading or following the receiver. At most [`ENDED_MAX`].
     pub ended: Vec<(PartitionId, Generation)>,
-    /// High-water marks of partitions that the sender leads. At most [`MARKS_MAX`].
-    pub marks: Vec<(PartitionId, Generation, Index)>,
+    /// The marks of partitions that the sender leads. At most [`MARKS_MAX`].
+    pub marks: Vec<LeaderMarks>,
     /// The lease promise: the time from now on in which the sender's replicas that follow the receiver help to elect no
     /// other leader. It is in whole microseconds, and only in answers.
     pub lease_promise: Duration,

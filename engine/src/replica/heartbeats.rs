@@ -3,6 +3,7 @@
 //! - **Promises.** A peer that relies on this replica as its leader or follower is told when that role ends.
 //! - **Not known here.** The heartbeats themselves and their times, which [`Liveness`] has.
 
+use crate::model::transport::LeaderMarks;
 use crate::services::Liveness;
 use tidelog_consensus::{Observation, Replica};
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId};
@@ -100,12 +101,15 @@ impl Heartbeats<'_> {
         self.replica.is_leader() && !self.replica.peers().is_empty()
     }
 
-    /// See [`Replica::take_mark`].
-    pub(crate) fn take_marks(&mut self, mut tell: impl FnMut(NodeId, Generation, Index)) {
+    /// See [`Replica::take_mark`] and [`Replica::take_replicated`].
+    pub(crate) fn take_marks(&mut self, mut tell: impl FnMut(NodeId, LeaderMarks)) {
         for at in 0..self.replica.peers().len() {
             let Some(&node) = self.replica.peers().get(at) else { break };
-            if let Some((generation, mark)) = self.replica.take_mark(node) {
-                tell(node, generation, mark);
+            let high_water = self.replica.take_mark(node).map_or(Index::ZERO, |(_, mark)| mark);
+            let replicated = self.replica.take_replicated(node).unwrap_or(Index::ZERO);
+            if high_water.max(replicated) > Index::ZERO {
+                let (partition, generation) = (self.id, self.replica.generation());
+                tell(node, LeaderMarks { partition, generation, high_water, replicated });
             }
         }
     }

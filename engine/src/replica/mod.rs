@@ -26,6 +26,7 @@
 //! | `reads`, `extent` | the [`ReadHandler`], which serves reads and queries; the place of a read in the committed records |
 //! | `context`, `outbox` | the parts of the shard that a call borrows; the notices that it leaves for the shard |
 //! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
+//! | `margin` | the released entries that are kept for peers of unknown progress |
 //! | `waiters` | requests that wait for an entry |
 //! | `fencing` | the check of an append's fencing token |
 //! | `machine`, `slot`, `apply_share` | the progress of a state machine; the thread of its calls; its share of a turn |
@@ -51,6 +52,7 @@ mod heartbeats;
 mod imported_state;
 mod log_writer;
 mod machine;
+mod margin;
 mod outbox;
 mod packing;
 mod peers;

@@ -14,7 +14,7 @@ use super::repairer::{self, RepairContext};
 use super::replicator::{SharedRun, send_base};
 use super::{Context, PartitionReplica, ReceivedSnapshotMessage, copies};
 use crate::mailbox::origin::{Origin, QueuedRequest};
-use crate::model::transport::{PeerBody, PeerMessage, SnapshotMessage};
+use crate::model::transport::{LeaderMarks, PeerBody, PeerMessage, SnapshotMessage};
 use crate::request::Request;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -223,8 +223,8 @@ impl PartitionReplica {
         let id = self.id;
         if id == PartitionId::CORE {
             // The other nodes begin the replicas of a new log only when they know that its creation is committed.
-            self.heartbeats().take_marks(|node, generation, mark| {
-                cx.liveness.queue_mark(node, id, generation, mark);
+            self.heartbeats().take_marks(|node, marks| {
+                cx.liveness.queue_mark(node, marks);
                 cx.liveness.want(id);
             });
         }
@@ -404,6 +404,16 @@ impl PartitionReplica {
 
     pub(crate) fn heartbeats(&mut self) -> Heartbeats<'_> {
         self.heartbeats.of(self.id, &mut self.replica)
+    }
+
+    /// Takes the marks that a leader has attached to a shard heartbeat.
+    pub(crate) fn learn_marks(&mut self, cx: &mut Context<'_>, leader: NodeId, marks: &LeaderMarks) {
+        if marks.replicated > Index::ZERO {
+            self.retainer.note_replicated(marks.replicated);
+        }
+        if marks.high_water > Index::ZERO {
+            self.handle(cx, Input::HighWater(leader, marks.generation, marks.high_water));
+        }
     }
 
     /// Serves the reads that answered shard heartbeats have confirmed. Returns whether other reads still wait.

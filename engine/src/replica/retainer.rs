@@ -9,8 +9,8 @@
 //! replica that never returns cannot fill the disk; it needs a snapshot then. Readers see the log start at
 //! once, even if entries below it are still held.
 //!
-//! When the disk has little space, entries held for other replicas are released. A follower does not know whether any
-//! peer is behind, so it releases them as soon as space is short. Entries that a peer is known to need are released on
+//! When the disk has little space, entries held for other replicas are released. A follower does not know how far a
+//! peer is behind, so it releases its [`Margin`] as soon as space is short. Entries that a peer is known to need are released on
 //! a full disk, once the peer has confirmed nothing for [`PATIENCE`].
 //!
 //! The log is also retained for a peer that has asked for a snapshot: while the snapshot is taken, while it is sent, and
@@ -21,6 +21,7 @@ use super::copies::StateCopies;
 use super::core_machine::CoreMachine;
 use super::log_writer::fitting;
 use super::machine::Machine;
+use super::margin::Margin;
 use super::repairer::Repairer;
 use crate::model::keep::{CORE_LOG_BYTES, HeldBy, RetentionOptions};
 use std::any::Any;
@@ -64,6 +65,7 @@ pub(super) struct Retainer {
     /// The time of the last rise of the low-water mark.
     raise_at: Monotonic,
     shortage: SpaceShortage,
+    margin: LazyBox<Margin>,
     /// The peers that have asked for a snapshot, and have not caught up since.
     fetchers: LazyBox<BTreeMap<NodeId, FetchingPeer>>,
 }
@@ -87,6 +89,7 @@ impl Retainer {
             retained: Index::ZERO,
             raise_at: Monotonic(0),
             shortage: SpaceShortage::default(),
+            margin: LazyBox::default(),
             fetchers: LazyBox::default(),
         }
     }
@@ -168,11 +171,16 @@ impl Retainer {
     pub(super) fn observe_space(&mut self, replica: &Replica, now: Monotonic, short: bool, full: bool) {
         let shortage = &mut self.shortage;
         let confirmed = replica.followers().fold(0, |sum: u64, peer| sum.wrapping_add(peer.matched.0));
-        if std::mem::replace(&mut shortage.confirmed, confirmed) != confirmed {
-            shortage.full = None;
+        let has_moved = std::mem::replace(&mut shortage.confirmed, confirmed) != confirmed;
+        if has_moved || !shortage.full {
+            shortage.full_since = now;
         }
-        shortage.short = short;
-        shortage.full = full.then(|| shortage.full.unwrap_or(now));
+        (shortage.short, shortage.full) = (short, full);
+    }
+
+    /// Records a leader's announcement that all replicas have the entries up to `index`.
+    pub(super) fn note_replicated(&mut self, index: Index) {
+        self.margin.note_replicated(index);
     }
 
     /// Returns whether a leader is to check the age and size of its log now. If so, schedules the next check.
@@ -208,6 +216,9 @@ impl Retainer {
         let may = view.removable_below();
         if may <= low {
             return None;
+        }
+        if !view.replica.is_alone() {
+            self.margin.observe(view.replica.log(), now);
         }
         let reader = reader();
         let (needed, _) = self.needed(view, now, reader);
@@ -274,10 +285,7 @@ impl Retainer {
                 }
             }
         }
-        let unknown = || {
-            let young = view.replica.log().first_younger_than(keep.follower_age);
-            view.replica.log().first_within_bytes(keep.follower_bytes).max(young)
-        };
+        let unknown = || self.margin.first(view.replica.log(), keep, now);
         if !view.replica.is_leader() {
             if !shortage.short {
                 hold(unknown(), HeldBy::Followers);
@@ -545,8 +553,9 @@ struct FetchingPeer {
 struct SpaceShortage {
     /// There is less space than the next segments take.
     short: bool,
-    /// The time since which the WAL has been full and no follower has confirmed anything new.
-    full: Option<Monotonic>,
+    full: bool,
+    /// The time since which a full WAL has been so, and no follower has confirmed anything new.
+    full_since: Monotonic,
     /// Sum of the indexes that followers had confirmed.
     confirmed: u64,
 }
@@ -556,7 +565,7 @@ impl SpaceShortage {
     /// up but refuses entries seems to move each time they are sent again, so the time without
     /// any progress counts as well.
     fn has_waited_out(&self, moved: Monotonic, now: Monotonic) -> bool {
-        self.full.is_some_and(|since| now.since(moved.min(since)) >= PATIENCE)
+        self.full && now.since(moved.min(self.full_since)) >= PATIENCE
     }
 }
 
@@ -594,6 +603,28 @@ mod tests {
             assert_eq!(retainer.needed(view, NOW, None).1, HeldBy::Followers);
             retainer.observe_space(view.replica, NOW, true, false);
             assert_eq!(retainer.needed(view, NOW, None), (Index(9), HeldBy::Snapshot));
+        });
+    }
+
+    /// Regression: the age was measured against the last entry, so a quiet log kept its margin for ever.
+    #[test]
+    fn the_margin_of_a_quiet_log_ages_by_the_clock() {
+        with_snapshot(1 << 20, |mut retainer, view| {
+            let age = retainer.keep.follower_age;
+            let rises = [NOW, NOW.after(age / 2), NOW.after(age)]
+                .map(|now| retainer.next_low_water(view, now, || None));
+            assert_eq!(rises, [None, None, Some(Index(9))]);
+        });
+    }
+
+    #[test]
+    fn an_announcement_ends_only_the_margin() {
+        with_snapshot(1 << 20, |mut retainer, view| {
+            retainer.note_replicated(Index(4));
+            assert_eq!(retainer.needed(view, NOW, None), (Index(5), HeldBy::Followers));
+            retainer.note_replicated(Index(u64::MAX));
+            assert_eq!(retainer.needed(view, NOW, None), (Index(9), HeldBy::Snapshot));
+            assert_eq!(retainer.needed(view, NOW, Some(Index(2))), (Index(2), HeldBy::Reader));
         });
     }
 

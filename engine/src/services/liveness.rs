@@ -26,11 +26,11 @@
 //! Nothing here counts votes or entries.
 
 use crate::model::options::Options;
-use crate::model::transport::{ENDED_MAX, MARKS_MAX, PeerShard, ShardHeartbeat};
+use crate::model::transport::{ENDED_MAX, LeaderMarks, MARKS_MAX, PeerShard, ShardHeartbeat};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::{AnsweredHeartbeat, DiskState, LEASE_PROMISE_MAX};
-use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId};
+use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 
 /// The maximum number of send times kept for a peer. With [`TIMES_PART`] they cover several election time-outs.
 const TIMES_MAX: usize = 256;
@@ -106,7 +106,7 @@ struct PeerLiveness {
     /// Leaderships in which this shard no longer leads or follows the peer, and which are not reported to it yet.
     ended: Vec<(PartitionId, Generation)>,
     /// High-water marks to send with the next heartbeat.
-    marks: Vec<(PartitionId, Generation, Index)>,
+    marks: Vec<LeaderMarks>,
 }
 
 impl PeerLiveness {
@@ -391,16 +391,10 @@ impl Liveness {
             || self.pairs.iter().any(|(_, pair)| now >= self.next_at || pair.wanted)
     }
 
-    /// Queues the high-water mark of a partition that this shard leads, for a node that has all of its entries.
-    pub(crate) fn queue_mark(
-        &mut self,
-        node: NodeId,
-        partition: PartitionId,
-        generation: Generation,
-        mark: Index,
-    ) {
-        if let Some(at) = self.holder(node, partition) {
-            self.pairs[at].1.marks.push((partition, generation, mark));
+    /// Queues the marks of a partition that this shard leads, for one of its followers.
+    pub(crate) fn queue_mark(&mut self, node: NodeId, marks: LeaderMarks) {
+        if let Some(at) = self.holder(node, marks.partition) {
+            self.pairs[at].1.marks.push(marks);
         }
     }
 

@@ -2,17 +2,20 @@
 
 use super::message::{health_code, health_of};
 use core::time::Duration;
-use tidelog::internal::transport::{ENDED_MAX, MARKS_MAX, ShardHeartbeat};
+use tidelog::internal::transport::{ENDED_MAX, LeaderMarks, MARKS_MAX, ShardHeartbeat};
 use tidelog_consensus::DiskState;
-use tidelog_protocol::frame::{FrameHeader, Reader, WireError};
+use tidelog_protocol::frame::{FrameHeader, META_BYTES_MAX, Reader, WireError};
 use tidelog_types::{Generation, Index, PartitionId, WallMs};
 
 /// Bytes of the metadata in front of the leaderships that have ended.
 const FIXED_BYTES: usize = 40;
 /// Bytes of one ended leadership.
 const ENDED_BYTES: usize = 16;
-/// Bytes of one high-water mark. The marks follow the ended leaderships.
-const MARK_BYTES: usize = 24;
+/// Bytes of one partition's marks. The marks follow the ended leaderships.
+const MARK_BYTES: usize = 32;
+
+const _: () =
+    assert!(FIXED_BYTES + ENDED_BYTES * ENDED_MAX + MARK_BYTES * MARKS_MAX <= META_BYTES_MAX as usize);
 
 /// Returns the fields of the frame. The first two are common to all frames between replicas.
 pub fn shard_heartbeat_fields(durable: [u64; 2], heartbeat: &ShardHeartbeat) -> [u64; 5] {
@@ -40,10 +43,11 @@ pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat, meta: &mut Vec<u8>) {
         put(partition.0);
         put(generation.0);
     }
-    for (partition, generation, mark) in &heartbeat.marks {
+    for LeaderMarks { partition, generation, high_water, replicated } in &heartbeat.marks {
         put(partition.0);
         put(generation.0);
-        put(mark.0);
+        put(high_water.0);
+        put(replicated.0);
     }
 }
 
@@ -66,7 +70,12 @@ pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<Shard
     }
     let mut marks = Vec::new();
     while !r.is_empty() {
-        marks.push((PartitionId(r.u64()?), Generation(r.u64()?), Index(r.u64()?)));
+        marks.push(LeaderMarks {
+            partition: PartitionId(r.u64()?),
+            generation: Generation(r.u64()?),
+            high_water: Index(r.u64()?),
+            replicated: Index(r.u64()?),
+        });
     }
     if marks.len() > MARKS_MAX {
         return Err(WireError::Field("marks of a shard heartbeat"));

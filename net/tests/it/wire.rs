@@ -6,7 +6,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use std::time::Duration;
 use tidelog::internal::bootstrap::{BootstrapRecord, Hello, Member};
-use tidelog::internal::transport::{PeerBody, ReplicaPair, ShardHeartbeat, SnapshotMessage, StateCopy};
+use tidelog::internal::transport::{
+    LeaderMarks, PeerBody, ReplicaPair, ShardHeartbeat, SnapshotMessage, StateCopy,
+};
 use tidelog_consensus::{
     Append, AssertingMessage, DiskHealth, DiskState, FreeMessage, Message, RepairMessage,
 };
@@ -317,12 +319,14 @@ proptest! {
     fn beats_round_trip(
         (opening, number, answers, wall) in any::<(u64, u64, u64, u64)>(),
         ended in prop::collection::vec(any::<(u64, u64)>(), 0..9),
-        marks in prop::collection::vec(any::<(u64, u64, u64)>(), 0..9),
-        (more, bytes) in (any::<bool>(), prop::collection::vec(any::<u8>(), 1..24)),
+        marks in prop::collection::vec(any::<(u64, u64, u64, u64)>(), 0..9),
+        (more, bytes) in (any::<bool>(), prop::collection::vec(any::<u8>(), 1..32)),
         micros in 0u64..1 << 40,
     ) {
         let ended = ended.into_iter().map(|(p, g)| (PartitionId(p), Generation(g))).collect();
-        let marks = marks.into_iter().map(|(p, g, i)| (PartitionId(p), Generation(g), Index(i))).collect();
+        let marks = marks.into_iter().map(|(p, g, i, r)| {
+            LeaderMarks { partition: PartitionId(p), generation: Generation(g), high_water: Index(i), replicated: Index(r) }
+        }).collect();
         let disk = DiskState { oldest_ms: wall, health: DiskHealth::Behind };
         let heartbeat = ShardHeartbeat { opening, number, answers, wall: WallMs(wall), disk, ended, marks, lease_promise: Duration::from_micros(micros) };
         let header = FrameHeader::new(FrameKind::ShardHeartbeat, wire::shard_heartbeat_fields([1, 2], &heartbeat));

@@ -92,6 +92,8 @@ pub(super) struct Progress {
     pub(super) has_shard_heartbeats: bool,
     /// The high-water mark last sent to the peer with a shard heartbeat, on the current channel.
     told: Index,
+    /// The index that the peer was last told to be on all replicas, since it began to follow.
+    told_replicated: Index,
     /// The earliest time of the next partition heartbeat, while the peer's shard answers shard heartbeats.
     greeted: Monotonic,
     /// The newest shard heartbeat that the peer answered while following this leader.
@@ -145,6 +147,7 @@ impl Progress {
             shard_heartbeat: 0,
             greeted: Monotonic(0),
             told: Index::ZERO,
+            told_replicated: Index::ZERO,
             witness,
             disk: None,
             catch_up: CatchUp { until: last, since: now, short: false },
@@ -456,6 +459,7 @@ impl Progress {
     pub(super) fn follow(&mut self, next_shard_heartbeat: u64) {
         if !core::mem::replace(&mut self.follows, true) {
             self.follows_from = next_shard_heartbeat;
+            self.told_replicated = Index::ZERO;
         }
     }
 
@@ -477,6 +481,16 @@ impl Progress {
     /// Records that `mark` is sent with a shard heartbeat. Returns false if the peer was sent that mark before.
     pub(super) fn note_mark_sent(&mut self, mark: Index) -> bool {
         core::mem::replace(&mut self.told, mark) < mark
+    }
+
+    /// Records that the peer is told that all replicas have `index`. Returns false if that is no news, or if the peer
+    /// does not follow.
+    pub(super) fn note_replicated_sent(&mut self, index: Index) -> bool {
+        let is_news = self.follows && index > self.told_replicated;
+        if is_news {
+            self.told_replicated = index;
+        }
+        is_news
     }
 }
 

@@ -87,6 +87,15 @@ impl Replica {
         peer.note_mark_sent(mark).then_some((generation, mark))
     }
 
+    /// Returns the last entry below the log start that all replicas have confirmed, if a peer was not told of it yet. The
+    /// peer need not keep the entries up to it for others.
+    #[inline]
+    pub fn take_replicated(&mut self, node: NodeId) -> Option<Index> {
+        let released = Some(self.log_start().prev()).filter(|last| *last > Index::ZERO)?;
+        let replicated = self.progress().iter().map(|(_, peer)| peer.counted()).fold(released, Index::min);
+        self.progress_mut(node)?.note_replicated_sent(replicated).then_some(replicated)
+    }
+
     /// Handles a high-water mark that the leader attached to a shard heartbeat.
     pub(super) fn learn_mark(
         &mut self,

@@ -209,13 +209,8 @@ impl Log {
         self.size.first_within_bytes(bytes)
     }
 
-    /// Returns the first index that is less than `age` older than the last entry, as far as is known.
-    pub fn first_younger_than(&self, age: Duration) -> Index {
-        self.first_younger_at(self.timestamp, age)
-    }
-
     /// Returns the first index that is younger than `age` at the time `now`, as far as is known.
-    pub(crate) fn first_younger_at(&self, now: ReplicatedMs, age: Duration) -> Index {
+    pub fn first_younger_at(&self, now: ReplicatedMs, age: Duration) -> Index {
         let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         now.0.checked_sub(age).map_or(Index::ZERO, |time| self.size.first_after(ReplicatedMs(time)))
     }

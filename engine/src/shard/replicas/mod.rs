@@ -451,12 +451,14 @@ impl Replicas {
                     self.touched.insert(p);
                 }
             }
-            self.visits
-                .begin(&self.partitions, heartbeat.marks.iter().map(|(id, ..)| (*id, VisitPurpose::Other)));
-            for (id, generation, mark) in &heartbeat.marks {
+            self.visits.begin(
+                &self.partitions,
+                heartbeat.marks.iter().map(|it| (it.partition, VisitPurpose::Other)),
+            );
+            for marks in &heartbeat.marks {
                 self.visits.next(&self.partitions, Some(cx.wal));
-                if let Some(p) = self.partitions.get_mut(*id) {
-                    p.handle(cx, Input::HighWater(from.node, *generation, *mark));
+                if let Some(p) = self.partitions.get_mut(marks.partition) {
+                    p.learn_marks(cx, from.node, marks);
                     self.touched.insert(p);
                 }
             }
@@ -486,12 +488,10 @@ impl Replicas {
         self.heartbeats = came;
     }
 
-    /// Queues the high-water marks that have moved for the next shard heartbeats.
+    /// Queues the marks that have moved for the next shard heartbeats.
     pub(super) fn queue_marks(&mut self, liveness: &mut Liveness) {
         self.marked.drain(&mut self.partitions, |p| {
-            let id = p.id();
-            p.heartbeats()
-                .take_marks(|node, generation, mark| liveness.queue_mark(node, id, generation, mark));
+            p.heartbeats().take_marks(|node, marks| liveness.queue_mark(node, marks));
         });
     }
 

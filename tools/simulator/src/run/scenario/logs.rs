@@ -265,6 +265,33 @@ fn a_trim_frees_a_full_majority_behind_a_long_uncommitted_tail() {
     }
 }
 
+/// Regression: each follower kept `retention.follower_bytes` of each partition, although no replica needed them.
+#[test]
+fn followers_keep_trimmed_entries_only_while_a_replica_lacks_them() {
+    scenario(|s| {
+        let client = s.client();
+        let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
+        let (id, leader) = (partition.id(), s.leader(partition.id()));
+        let (follower, away) = (s.others(leader)[0], s.others(leader)[1]);
+        let low_water = |node| s.replica(node, id).map_or(Index::ZERO, |it| it.marks().low_water);
+        let append_and_trim = |end| {
+            let last = (0..10).map(|_| s.wait(client.append(id)).unwrap().position.index).last().unwrap();
+            s.run.borrow_mut().checkers.commits_mut().ledger(id.0).trims.insert(end);
+            s.wait(partition.trim(Offset(end))).unwrap();
+            last
+        };
+        let first = append_and_trim(10);
+        s.until(secs(2), "all release the entries", || (1..=3).all(|node| low_water(node) >= first));
+
+        s.kill(away);
+        let lacked = s.replica(leader, id).unwrap().marks().last.next();
+        let second = append_and_trim(20);
+        s.throughout(secs(5), "the follower keeps them", || low_water(follower) <= lacked);
+        s.start(away);
+        s.until(secs(5), "all release the entries", || (1..=3).all(|node| low_water(node) >= second));
+    });
+}
+
 #[test]
 fn the_retention_in_a_node_s_file_removes_nothing() {
     scenario(|s| {
