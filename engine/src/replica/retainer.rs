@@ -59,9 +59,9 @@ pub(super) struct Retainer {
     upkeep_at: Monotonic,
     /// The time at which the last snapshot began.
     snapshot_at: Monotonic,
-    /// The time of the last check of the log's age and size, and the last entry then.
+    /// The time of the last check of the log's age and size, and the log's appended bytes then.
     retain_at: Monotonic,
-    retained: Index,
+    retained_bytes: u64,
     /// The time of the last rise of the low-water mark.
     raise_at: Monotonic,
     shortage: SpaceShortage,
@@ -86,7 +86,7 @@ impl Retainer {
             upkeep_at: Monotonic(0),
             snapshot_at: now,
             retain_at: Monotonic(0),
-            retained: Index::ZERO,
+            retained_bytes: 0,
             raise_at: Monotonic(0),
             shortage: SpaceShortage::default(),
             margin: LazyBox::default(),
@@ -187,13 +187,13 @@ impl Retainer {
     pub(super) fn begin_check(&mut self, view: RetentionView<'_>, now: Monotonic) -> bool {
         let is_due = view.may_expire() && now.since(self.retain_at) >= self.retain_every(view);
         if is_due {
-            (self.retain_at, self.retained) = (now, view.replica.marks().last);
+            (self.retain_at, self.retained_bytes) = (now, view.replica.log().appended_bytes());
         }
         is_due
     }
 
     fn retain_every(&self, view: RetentionView<'_>) -> Duration {
-        let come = view.replica.log().bytes_from(self.retained.next());
+        let come = view.replica.log().appended_bytes().saturating_sub(self.retained_bytes);
         match come {
             ..RETAIN_BYTES => RETAIN_EVERY,
             RETAIN_BYTES..FLOOD_BYTES => RETAIN_SOON,

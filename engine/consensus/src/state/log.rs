@@ -199,6 +199,12 @@ impl Log {
         self.size.bytes_from(first)
     }
 
+    /// A count that rises by the bytes of each entry. A truncation or a base may lower it.
+    #[inline]
+    pub const fn appended_bytes(&self) -> u64 {
+        self.size.appended_bytes()
+    }
+
     /// Milliseconds of replicated time from the entry `first` to the last one, or a little more.
     pub fn ms_from(&self, first: Index) -> u64 {
         self.size.ms_from(first)

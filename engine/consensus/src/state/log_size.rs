@@ -293,6 +293,12 @@ impl LogSize {
         self.data - data_to + part.unwrap_or(0)
     }
 
+    /// A count that rises by the bytes of each entry, and falls with a truncation.
+    #[inline]
+    pub(crate) const fn appended_bytes(&self) -> u64 {
+        self.end
+    }
+
     /// Bytes from `first` to the end, or a little more.
     pub(crate) fn bytes_from(&self, first: Index) -> u64 {
         if first > self.last {
@@ -309,7 +315,11 @@ impl LogSize {
 
     /// The newest sample at or before an entry. If all samples are later, the oldest one.
     fn sample_at(&self, index: Index) -> Option<&SizeSample> {
-        self.samples.get(self.samples.partition_point(|sample| sample.index <= index).saturating_sub(1))
+        // Most questions are about the log's end, and each step of a search misses the cache.
+        let search = || {
+            self.samples.get(self.samples.partition_point(|sample| sample.index <= index).saturating_sub(1))
+        };
+        self.samples.back().filter(|newest| newest.index <= index).or_else(search)
     }
 
     /// Returns the last sampled entry at or before `index`, with its first offset.
@@ -389,7 +399,8 @@ mod tests {
         let log_size = log_size(10, 100);
         assert_eq!(log_size.bytes_from(Index(1)), 1000);
         assert_eq!(log_size.bytes_from(Index(8)), 300);
-        assert_eq!(log_size.bytes_from(Index(11)), 0);
+        assert_eq!([10, 11].map(|first| log_size.bytes_from(Index(first))), [100, 0]);
+        assert_eq!(log_size.appended_bytes(), 1000);
         assert_eq!(log_size.first_within_bytes(300), Index(8));
         assert_eq!(log_size.first_within_bytes(299), Index(9));
         assert_eq!(log_size.first_within_bytes(0), Index(11));
