@@ -1,6 +1,7 @@
 //! Turns of a shard on the simulated disk.
 
 mod batches;
+mod checkpoints;
 mod logs;
 
 use crate::model::options::Options;

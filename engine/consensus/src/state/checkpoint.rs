@@ -53,7 +53,7 @@ impl Checkpoint<'_> {
 }
 
 impl RestoredState {
-    /// Like [`crate::Replica::save`], for a replica that has left its partition and does not run.
+    /// Like [`crate::Replica::save`], for a replica that does not run.
     pub fn save(&self, out: &mut Vec<u8>) {
         let RestoredState { generation, vote, ref log, added, removed, .. } = *self;
         let (snapshot, base) = (log.snapshot(), log.base().index);
@@ -204,6 +204,27 @@ mod tests {
             }
             let _ = RestoredState::load(&bytes);
         }
+    }
+
+    #[test]
+    fn only_committed_and_known_entries_get_another_chance() {
+        let range =
+            |first, last| DamagedRange { first: Index(first), last: Index(last), generation: Generation(1) };
+        let mut restored = RestoredState::new();
+        restored.hard_state(Generation(1), None);
+        for index in 1..=6 {
+            match index {
+                3 => restored.damaged(range(3, 3)),
+                _ => restored.entry(&crate::fixtures::entry(index, 1, u64::from(index > 1))),
+            }
+        }
+        restored.high_water(Index(5));
+        restored.damaged(range(1, 6));
+        restored.suspect(range(5, 5));
+        let mut loaded = RestoredState::load(&save(&restored)).unwrap();
+        loaded.retry_damaged();
+        let damaged = (1..=6).filter(|index| loaded.log.damage().contains(Index(*index)));
+        assert_eq!((damaged.collect::<Vec<_>>(), loaded.log.suspect_entries()), (vec![3, 5, 6], 1));
     }
 
     #[test]

@@ -623,6 +623,26 @@ impl Log {
         self.damage.remove(index, index);
     }
 
+    /// Forgets the damage of the committed entries whose effects are known.
+    pub(crate) fn forget_known_damage(&mut self) {
+        let mut from = Index(1);
+        while let Some((first, last)) =
+            self.damage.run_from(from).filter(|(first, _)| *first <= self.high_water)
+        {
+            let last = last.min(self.high_water);
+            let kept = [
+                self.unknown_from(first),
+                self.configurations.unknown_from(first),
+                self.damage.suspect_from(first),
+            ];
+            let end = kept.into_iter().flatten().fold(last.next(), Index::min);
+            if end > first {
+                self.damage.remove(first, end.prev());
+            }
+            from = end.max(first.next());
+        }
+    }
+
     /// Records that the step `ticket` rewrites the entries from `first` to `last`.
     pub(crate) fn begin_repair(&mut self, ticket: Ticket, first: Index, last: Index) {
         self.damage.repair(ticket, first, last);

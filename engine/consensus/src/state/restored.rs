@@ -280,6 +280,12 @@ impl RestoredState {
         }
     }
 
+    /// Gives the damaged entries of a checkpoint another chance, if they are committed and their effects are known. Their
+    /// file may be readable again. If it is not, the next read finds the damage anew.
+    pub fn retry_damaged(&mut self) {
+        self.log.forget_known_damage();
+    }
+
     /// Marks the entries of the write that this opening of the WAL found torn. Other suspect entries stem from earlier
     /// openings, and later writes may depend on them.
     pub fn interrupted(&mut self, was_written: impl Fn(Index) -> bool) {

@@ -109,7 +109,10 @@ impl Replay for ReplayCollector {
             return;
         }
         match RestoredState::load(state) {
-            Ok(restored) => _ = self.partitions.insert(partition, restored),
+            Ok(mut restored) => {
+                restored.retry_damaged();
+                self.partitions.insert(partition, restored);
+            }
             Err(fault) => _ = self.faults.insert(partition, fault.to_string()),
         }
     }

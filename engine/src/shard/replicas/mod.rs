@@ -5,6 +5,7 @@
 //! growing batch has no room wait here, in order.
 
 pub(super) mod arrivals;
+mod damage_delay;
 pub(super) mod early;
 pub(super) mod kept_logs;
 pub(super) mod members;
@@ -21,12 +22,13 @@ use crate::replica::queued::{BATCH_BYTES_ENOUGH, Blocked};
 use crate::replica::schedule::{
     AHEAD, IdleTracker, MarkedPartitions, Partitions, TickQueue, TouchedPartitions, Visits,
 };
-use crate::replica::{Context, Machine, PartitionReplica};
+use crate::replica::{Context, Machine, Outbox, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::services::{Liveness, ReadFor};
 use crate::snapshot::Snapshots;
 use arrivals::Arrivals;
 use bytes::Bytes;
+use damage_delay::DamageDelay;
 use early::EarlyMessages;
 use kept_logs::KeptLogs;
 use members::{FormerReplica, FormerReplicas};
@@ -88,6 +90,7 @@ pub(super) struct Replicas {
     pub(super) origins: Origins,
     /// The recovered state of partitions whose origin is damaged. Their replicas wait for the catalog.
     pub(super) dormant: BTreeMap<PartitionId, RestoredState>,
+    damage_delay: DamageDelay,
     pub(super) early: EarlyMessages,
     /// Peer messages of this turn whose partitions have no replica here.
     pub(super) strays: Vec<(NodeId, PeerMessage)>,
@@ -685,24 +688,32 @@ impl Replicas {
         let ready_bytes = (cx.wal.is_ready() && may_wait).then(|| cx.wal.growing_bytes());
         if cx.returning.holds(cx.clock.now, ready_bytes) {
             // The batch is submitted in a later turn.
-        } else if !cx.outbox.has_blocked() && !cx.outbox.has_damage() && self.dormant.is_empty() {
-            // No checkpoint begins while there is damage, which is found again only by reading the WAL that a
-            // checkpoint would skip. Here there is none, and every replica's steps are in the WAL, so their state
-            // may be saved.
-            let (partitions, former, origins) = (&self.partitions, &self.former, &self.origins);
-            cx.wal.flush_saving(cx.io, &mut |id, out| {
-                if (id.0 as usize).is_multiple_of(AHEAD) {
-                    partitions.prefetch((id.0..=u64::MAX).take(AHEAD).map(PartitionId), None);
-                }
-                PartitionOrigin::save(origins.get(&id), out);
-                match (partitions.get(id), former.get(&id)) {
-                    (Some(p), _) => p.replica().save(out),
-                    (None, Some(former)) => out.extend_from_slice(&former.state),
-                    (None, None) => {}
-                }
-            });
+        } else if self.may_save(cx.outbox, cx.clock.now) {
+            cx.wal.flush_saving(cx.io, &mut |id, out| self.save(id, out));
         } else {
             cx.wal.flush(cx.io);
+        }
+    }
+
+    /// Whether a checkpoint may begin. Every replica's steps must be in the WAL. A lost origin counts as damage.
+    #[inline]
+    pub(super) fn may_save(&mut self, outbox: &Outbox, now: Monotonic) -> bool {
+        !self.damage_delay.holds(now, outbox.has_damage() || !self.dormant.is_empty())
+            && !outbox.has_blocked()
+    }
+
+    /// Appends a partition's state for a checkpoint.
+    pub(super) fn save(&self, id: PartitionId, out: &mut Vec<u8>) {
+        if (id.0 as usize).is_multiple_of(AHEAD) {
+            self.partitions.prefetch((id.0..=u64::MAX).take(AHEAD).map(PartitionId), None);
+        }
+        PartitionOrigin::save(self.origins.get(&id), out);
+        if let Some(p) = self.partitions.get(id) {
+            p.replica().save(out);
+        } else if let Some(former) = self.former.get(&id) {
+            out.extend_from_slice(&former.state);
+        } else if let Some(dormant) = self.dormant.get(&id) {
+            dormant.save(out);
         }
     }
 

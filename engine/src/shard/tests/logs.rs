@@ -26,7 +26,7 @@ fn command(process: &mut Process, command: &Command) -> Option<()> {
     Some(())
 }
 
-fn create(process: &mut Process, log: LogId) -> Option<PartitionId> {
+pub(super) fn create(process: &mut Process, log: LogId) -> Option<PartitionId> {
     command(process, &Command::create_log(log, "orders", LogSpec::default()))?;
     Some(process.node.shard().partition_map().unwrap().log(log).unwrap().partitions.get(0).unwrap())
 }
