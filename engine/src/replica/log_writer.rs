@@ -3,6 +3,9 @@
 //! Steps enter the WAL in the order of their tickets. A step for which the growing batch has no room waits here, and so
 //! do all later steps. Meanwhile the replica takes no bulk data. A message that asserts a step is held until the
 //! ticket of that step is durable (R10).
+//!
+//! No checkpoint begins while a step waits, and only checkpoints free space. So on a full disk a waiting step uses the
+//! space that is reserved for such work.
 
 use super::Context;
 use bytes::Bytes;
@@ -283,12 +286,28 @@ impl DurableStep {
             DurableStep::Base { start, keeps, snapshot, base } => {
                 wal.append_base(ticket, partition, *start, *keeps, *snapshot, base)
             }
+            DurableStep::Entry { header, payload } if wal.is_full() => wal.append_records_to_log_start(
+                ticket,
+                partition,
+                &record_of(header, payload),
+                &[header.meta()],
+            ),
             DurableStep::Entry { header, payload } => wal.append_entry(ticket, header, payload),
-            DurableStep::Records { records, metas } => wal.append_records(ticket, partition, records, metas),
+            DurableStep::Records { records, metas } => {
+                wal.append_records_to_log_start(ticket, partition, records, metas)
+            }
             DurableStep::Moved { records, metas } => wal.append_repair(ticket, partition, records, metas),
         };
         written.is_ok()
     }
+}
+
+/// Encodes a record.
+pub(super) fn record_of(header: &RecordHeader, payload: &[u8]) -> Bytes {
+    let mut record = vec![0; header.record_bytes()];
+    header.encode(&mut record);
+    record[header.head_bytes()..][..payload.len()].copy_from_slice(payload);
+    Bytes::from(record)
 }
 
 /// The bytes and headers of the entries `first ..= last` among those that a message carried.
@@ -333,7 +352,7 @@ pub(super) fn fitting(metas: &[EntryMeta], room: usize) -> (usize, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{follower, header};
+    use crate::replica::testing::{ID, Services, follower, header, run};
 
     fn reply(matched: u64) -> Outgoing<AssertingMessage> {
         let message =
@@ -357,6 +376,22 @@ mod tests {
         [1, 3, 2].into_iter().for_each(|matched| writer.hold(Ticket(1), reply(matched)));
         writer.note_durable(Ticket(1));
         assert_eq!(std::iter::from_fn(|| writer.release()).collect::<Vec<_>>(), [reply(3), reply(2)]);
+    }
+
+    #[test]
+    fn steps_that_wait_when_the_disk_fills_up_are_written() {
+        Services::default().lend(|cx| {
+            let (mut writer, records) = (LogWriter::new(), |index| run(index, index).pieces.remove(0));
+            let steps = [
+                DurableStep::HardState { generation: Generation(1), vote: None },
+                DurableStep::Entry { header: header(1), payload: Bytes::new() },
+                DurableStep::Records { records: records(2), metas: vec![header(2).meta()] },
+                DurableStep::Moved { records: records(1), metas: vec![header(1).meta()] },
+            ];
+            (1..).zip(steps).for_each(|(ticket, step)| writer.wait_for_room(cx, ID, Ticket(ticket), step));
+            cx.wal.refuse_entries_until(tidelog_types::Monotonic(u64::MAX));
+            assert!(cx.wal.is_full() && !writer.write_waiting(cx, ID));
+        });
     }
 
     #[test]

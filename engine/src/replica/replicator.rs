@@ -4,6 +4,7 @@
 //! The protocol decides which entries a peer gets. At most one read for each peer is in flight.
 
 use super::Context;
+use super::log_writer::record_of;
 use crate::model::transport::PeerBody;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -171,11 +172,7 @@ pub(super) fn base_record(cluster: u32, id: PartitionId, base: &Base) -> Bytes {
         payload_crc: tidelog_types::checksum(&payload),
         ..RecordHeader::new(RecordKind::Base, id)
     };
-    let mut record = vec![0; header.record_bytes()];
-    header.encode(&mut record);
-    let from = header.head_bytes();
-    record[from..from + payload.len()].copy_from_slice(&payload);
-    Bytes::from(record)
+    record_of(&header, &payload)
 }
 
 #[cfg(test)]

@@ -692,6 +692,8 @@ impl Replicas {
             cx.wal.flush_saving(cx.io, &mut |id, out| self.save(id, out));
         } else {
             cx.wal.flush(cx.io);
+            // Waiting steps go to the front of the next batch. Under load, new entries would take all room again.
+            self.write_blocked(cx);
         }
     }
 

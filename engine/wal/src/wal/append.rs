@@ -573,7 +573,8 @@ impl Wal {
         metas: &[EntryMeta],
     ) -> Result<usize, Busy> {
         let core = &mut self.core;
-        core.admit(RecordClass::Bulk)?;
+        let class = core.class_of_moves();
+        core.admit(class)?;
         let mut live = Vec::new();
         let mut given = metas.iter();
         for (header, whole) in records_in(records) {
@@ -596,7 +597,7 @@ impl Wal {
         let marker = core.moved_marker(live.len());
         let shapes =
             std::iter::once(RecordShape::of(&marker)).chain(live.iter().map(|(h, _)| RecordShape::of(h)));
-        let plan = core.place(shapes, 1 + live.len(), RecordClass::Bulk)?;
+        let plan = core.place(shapes, 1 + live.len(), class)?;
         core.growing.begin(plan);
         core.growing.put_control(&marker);
         for (header, whole) in &live {
