@@ -45,9 +45,11 @@ pub(crate) struct CommittedState {
 }
 
 impl CommittedState {
-    /// Encodes the state for a checkpoint.
-    pub(crate) fn save(&self, out: &mut Vec<u8>) {
-        encode(&(self.record, &self.table), out);
+    /// Encodes a partition's state for a checkpoint. Only the journal has one.
+    pub(crate) fn save(&self, partition: PartitionId, out: &mut Vec<u8>) {
+        if partition == JOURNAL {
+            encode(&(self.record, &self.table), out);
+        }
     }
 
     fn load(bytes: &[u8]) -> Result<CommittedState, Error> {
@@ -177,7 +179,7 @@ mod tests {
         record(&commit, &mut found);
         assert_eq!(found, expected);
         state.record = 1;
-        state.save(&mut saved);
+        state.save(JOURNAL, &mut saved);
         assert_eq!(saved, [1, 2, 0xc2, 2, 1, 9, 1, 6, 6, 6, 7, 1, 6, 1, 3, 2, 1, 1, b'k', 1, b'v']);
         let journal = Journal { records: vec![(1, expected.to_vec())], ..Journal::default() };
         assert_eq!(journal.finish().unwrap().table, CommittedState::load(&saved).unwrap().table);

@@ -3,7 +3,6 @@
 use crate::Error;
 use crate::committer::Committer;
 use crate::front::{DriverWork, Front, WriteWaiter};
-use crate::journal::JOURNAL;
 use crate::outbox::Outbox;
 use crate::reader::EntryReader;
 use crate::space::SpaceWatch;
@@ -107,11 +106,7 @@ impl LogCore {
             }
         }
         match committer.between_commits() {
-            Some(state) => wal.flush_saving(outbox, &mut |partition, out| {
-                if partition == JOURNAL {
-                    state.save(out);
-                }
-            }),
+            Some(state) => wal.flush_saving(outbox, &mut |partition, out| state.save(partition, out)),
             None => wal.flush(outbox),
         }
         // Readers have seen the write, so it cannot be taken back. It would block the purges behind it for ever.
@@ -199,10 +194,13 @@ impl LogCore {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
-    /// Closes the WAL. This waits for the writes in flight, which must end before the directory is unlocked.
+    /// Closes the WAL with a checkpoint. This waits for the writes in flight, which must end before the directory is unlocked.
     pub(crate) fn close(mut self, io: &mut dyn Io) {
         drop(self.reader);
         self.outbox.ops.into_iter().for_each(|(tag, op)| io.submit(tag, op));
-        self.wal.close(io);
+        match self.committer.between_commits() {
+            Some(state) => self.wal.close_saving(io, None, &mut |partition, out| state.save(partition, out)),
+            None => self.wal.close(io),
+        };
     }
 }

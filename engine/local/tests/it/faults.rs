@@ -102,3 +102,20 @@ fn a_directory_without_its_segments_or_its_identity_is_not_taken_for_a_new_one()
         assert_eq!(rig.world.files(NODE), before);
     }
 }
+
+#[test]
+fn an_opening_after_a_close_replays_no_commit() {
+    let mut rig = Rig::opened(1);
+    (0..200).for_each(|_| rig.append(1, &[8000]).map(|()| rig.settle()).unwrap());
+    let key = noise(&mut rig.random, 64);
+    let mut batch = Batch::new();
+    batch.remove(1, key.to_vec());
+    let written = rig.log().write(batch).unwrap();
+    rig.run(written).unwrap();
+    assert_eq!(rig.log().close(), Err(Error::OwnThread));
+    while rig.turn() {}
+    rig.cut_power();
+    // Only that commit has the key.
+    rig.damage(&key);
+    assert_eq!(rig.recover("after the close"), 0);
+}

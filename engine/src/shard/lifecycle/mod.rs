@@ -110,6 +110,13 @@ impl Shard {
                 );
                 Err(Error::recovery(RecoveryReason::from(&error), why))
             }
+            Err(error) if RecoveryReason::from(&error) == RecoveryReason::Damaged => {
+                let why = format!(
+                    "{error}. The node may have lost a vote or a confirmed entry, so it stays down. Move its directory away, start it with `tidelog serve --join`, and run `tidelog member replace {}`. If no other node has the records, restore a backup",
+                    self.options.node
+                );
+                Err(Error::recovery(RecoveryReason::Damaged, why))
+            }
             Err(error) => Err(error.into()),
         }
     }
@@ -257,7 +264,7 @@ impl Shard {
         Some((wal, snapshots))
     }
 
-    /// Answers all requests, and closes the WAL.
+    /// Answers all requests, and closes the WAL with a checkpoint.
     ///
     /// # Errors
     /// If the disk does not finish a write. The directory must stay locked then.
@@ -275,7 +282,10 @@ impl Shard {
         let until = io.clock().now.after(CLOSE_MAX);
         let mut unfinished = 0;
         if let Some(open) = self.state.open_mut() {
-            let closed = open.wal.close_until(io, Some(until));
+            let closed = match open.replicas.may_save(&open.outbox, self.clock.now) {
+                true => open.wal.close_saving(io, Some(until), &mut |id, out| open.replicas.save(id, out)),
+                false => open.wal.close_until(io, Some(until)),
+            };
             unfinished += closed.unfinished;
             if !late {
                 // A WAL that failed on its last step is not opened again just to be closed.

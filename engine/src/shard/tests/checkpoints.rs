@@ -1,8 +1,9 @@
-//! Checkpoints of a single node that has damage.
+//! Checkpoints of a single node that has damage, or stops.
 
 use super::logs::create;
 use super::{MIB, append_of};
 use crate::request::{Reply, Request, Start};
+use crate::shard::Turn;
 use crate::shard::lifecycle::recovery::ReplayCollector;
 use crate::shard::replicas::Replicas;
 use crate::snapshot::tests::{P, Process, keep, options, read};
@@ -109,4 +110,51 @@ fn a_checkpoint_keeps_the_vote_of_a_dormant_replica() {
         bytes
     });
     assert_eq!(found, expected);
+}
+
+/// Opens a node, and appends [`RECORD`] and `more` small records, each in its own batch. No checkpoint is due.
+fn with_batches(world: &World, more: usize) -> Process {
+    let mut process = Process::open_with(world, options(keep()), false).unwrap().unwrap();
+    process.append(RECORD).unwrap();
+    (0..more).for_each(|_| _ = process.append(b"small").unwrap());
+    process
+}
+
+fn stop(mut process: Process) {
+    process.node.stop();
+    process.wait = Wait::No;
+    while let Turn::Until(at) = process.node.turn(&mut process.io, process.wait).unwrap() {
+        process.wait = Wait::Until(at);
+    }
+}
+
+#[test]
+fn lost_batches_keep_a_node_down_only_after_a_crash() {
+    for is_clean in [true, false] {
+        let world = World::new(1);
+        let process = with_batches(&world, 200);
+        if is_clean {
+            stop(process);
+        }
+        world.crash(1);
+        let (path, at) = place(&world);
+        assert!(world.write_raw(1, path, at / 4096 * 4096 + (64 << 10), &[0; 32 << 10]));
+        match Process::open_with(&world, options(keep()), false).unwrap() {
+            Ok(mut process) => assert!(is_clean && is_readable(&mut process)),
+            Err(error) => {
+                assert!(!is_clean && error.to_string().contains("`tidelog member replace 1`"), "{error}")
+            }
+        }
+    }
+}
+
+#[test]
+fn clean_restarts_do_not_use_up_the_disk() {
+    let world = World::new(1);
+    for _ in 0..8 {
+        stop(with_batches(&world, 3));
+    }
+    let is_segment = |path: &str| path.ends_with(".wal") && !path.contains("free-");
+    let segments = world.files(1).into_iter().filter(|(path, _)| is_segment(path)).count();
+    assert!(segments <= 4, "{segments} segments");
 }

@@ -82,7 +82,7 @@ pub struct RecoveryReport {
 /// The newest epoch is rewritten whole if it has at most this many bytes, so that its segment is reclaimed. A start
 /// that adds little then costs no segment. On a full disk the epoch may have one batch more: it has begun with the tail
 /// of its predecessor, which can be too much for a pass.
-const FOLD_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const FOLD_BYTES_MAX: u64 = 1 << 20;
 
 /// The result of reading the WAL.
 #[derive(Default)]

@@ -13,6 +13,7 @@ pub(crate) mod background;
 pub(crate) mod epoch;
 pub(crate) mod hints;
 mod housekeeping;
+mod last_checkpoint;
 pub(crate) mod operations;
 pub(crate) mod read;
 mod rest;
