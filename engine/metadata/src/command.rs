@@ -328,6 +328,15 @@ impl Command {
         }
     }
 
+    /// Whether a payload is a step in the deletion of a log. A full disk takes such commands.
+    pub fn frees_space(payload: &[u8]) -> bool {
+        match Command::decode_authored(payload) {
+            Some((Command::DeleteLog { .. }, _)) => true,
+            Some((Command::Attained(items), _)) => items.iter().any(|(_, goal)| goal.deleted),
+            _ => false,
+        }
+    }
+
     /// Returns the part of the command that is applied. See [`ITEMS_MAX`].
     pub(crate) fn bounded(mut self) -> Command {
         match &mut self {

@@ -28,6 +28,7 @@
 //! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
 //! | `margin` | the released entries that are kept for peers of unknown progress |
 //! | `waiters` | requests that wait for an entry |
+//! | `deletions` | the entries of the core that a full disk takes |
 //! | `fencing` | the check of an append's fencing token |
 //! | `machine`, `slot`, `apply_share` | the progress of a state machine; the thread of its calls; its share of a turn |
 //! | `imported_state` | the snapshot that a restore has written into the log |
@@ -46,6 +47,7 @@ mod apply_share;
 mod context;
 pub(crate) mod copies;
 pub(crate) mod core_machine;
+pub(crate) mod deletions;
 mod extent;
 mod fencing;
 mod heartbeats;

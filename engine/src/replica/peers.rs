@@ -2,7 +2,7 @@
 //!
 //! - **Messages.** The records of a message are verified, and it is split to fit the growing
 //!   batch. On a full disk only two kinds of entries are taken: those with reserved space, and those that lead to a log
-//!   start that makes room.
+//!   start or a deletion that makes room.
 //! - **Entries** go to the peers from the tail cache, or from the disk for peers that are behind.
 //! - **Bases** go to a follower whose next entries this log has removed, or to a replica that lost entries which no
 //!   replica keeps. A base is one record, so it is verified like an entry, and it counts as bulk data in flight.
@@ -12,7 +12,7 @@ use super::heartbeats::Heartbeats;
 use super::log_writer::AppendSource;
 use super::repairer::{self, RepairContext};
 use super::replicator::{SharedRun, send_base};
-use super::{Context, PartitionReplica, ReceivedSnapshotMessage, copies};
+use super::{Context, PartitionReplica, ReceivedSnapshotMessage, copies, deletions};
 use crate::mailbox::origin::{Origin, QueuedRequest};
 use crate::model::transport::{LeaderMarks, PeerBody, PeerMessage, SnapshotMessage};
 use crate::request::Request;
@@ -182,7 +182,8 @@ impl PartitionReplica {
         let PeerBody::Raft(Message::Free(FreeMessage::Append(mut append))) = body.clone() else { return };
         let room = cx.wal.room_to_log_start();
         let leading = self.retainer.up_to_log_start(self.view(), metas, append.frees, room);
-        let count = reserved.count().max(leading);
+        let count =
+            reserved.count().max(leading).max(deletions::up_to_deletion(self.id, &records, metas, room));
         let bytes = metas.iter().take(count).map(|meta| meta.record_bytes as usize).sum();
         // A message whose count differs from the entries that it carries is malformed, so no part of it is taken.
         if count == 0 || self.writer.is_blocked() || append.count != metas.len() as u64 {

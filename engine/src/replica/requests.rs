@@ -6,7 +6,7 @@ use super::queued::Blocked;
 use super::stall::CoreStall;
 use super::transfer::{WAITING_MAX, reason};
 use super::writes::oversized;
-use super::{AwaitedEntry, Context, PartitionReplica, Waiter, copies};
+use super::{AwaitedEntry, Context, PartitionReplica, Waiter, copies, deletions};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::{Origin, QueuedRequest};
 use crate::request::{
@@ -65,8 +65,14 @@ impl PartitionReplica {
         line: &mut [QueuedRequest],
     ) -> Result<usize, Blocked> {
         let first = &mut line[0];
-        if self.writes(&first.request) {
-            first.check_room(&self.writer, cx.wal)?;
+        if self.writes(&first.request)
+            && let Err(blocked) = first.check_room(&self.writer, cx.wal)
+        {
+            let bytes = cx.wal.is_full().then(|| deletions::deletion_bytes(&first.request)).flatten();
+            if let Err(error) = deletions::admit(cx, &self.writer, bytes.ok_or(blocked)?) {
+                cx.respond(first.take_origin(), Err(error));
+                return Ok(1);
+            }
         }
         self.heartbeats().handle_incoming(cx.liveness, cx.clock);
         let leads = self.replica.is_leader();

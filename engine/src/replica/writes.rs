@@ -16,7 +16,6 @@ use crate::request::{
     Batch, BusyReason, Conditions, Cursor, Description, InvalidReason, Operation, Reply, Request,
     RequestError, Response, SessionScope, TakenOver, UnavailableReason, Write,
 };
-use crate::services::FullDiskBudget;
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{Admitted, Log, OWN_FENCES_MAX, Proposal, Refused, RoundKind, SESSIONS_MAX};
@@ -225,9 +224,7 @@ impl PartitionReplica {
             Ok(admitted) => admitted,
             Err(refused) => return self.refuse(cx, origin, refused, asked.map(|at| at.offset)),
         };
-        if !cx.wal.is_full() {
-            *cx.ration = FullDiskBudget::default();
-        } else if matches!(admitted, Admitted::New(_)) && self.is_rationed(&operation) {
+        if cx.wal.is_full() && matches!(admitted, Admitted::New(_)) && self.is_rationed(&operation) {
             cx.ration.take(cx.clock.now);
         }
         let receipt = admitted.receipt();
@@ -310,7 +307,7 @@ impl PartitionReplica {
         }
     }
 
-    /// Whether an operation counts against the [`FullDiskBudget`] of a full disk. A partition has one seal, and no more cursors
+    /// Whether an operation counts against the [`crate::services::FullDiskBudget`] of a full disk. A partition has one seal, and no more cursors
     /// to delete than were set.
     fn is_rationed(&self, operation: &Operation) -> bool {
         match operation {

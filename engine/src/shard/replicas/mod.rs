@@ -619,6 +619,7 @@ impl Replicas {
                 WalEvent::SpaceBack => {
                     tracing::info!("space for segments is back");
                     self.full = false;
+                    *cx.ration = Default::default();
                     hub.publish(Event::DiskHasSpace);
                 }
             }

@@ -5,6 +5,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::PeerShard;
 use crate::model::view::NodeView;
+use crate::replica::deletions::deletion_bytes;
 use crate::request::{
     Admin, InvalidReason, Level, Operation, Read, Request, RequestError, UnavailableReason, Write,
 };
@@ -42,7 +43,8 @@ impl Refusals<'_> {
                 _ => self.redirect_for(open, partition),
             });
         };
-        // A full disk still allows reads, operations such as a trim, and the requests that move a partition away from it.
+        // A full disk still allows reads, operations such as a trim, the deletion of a log, and the requests that move a
+        // partition away from it.
         if open.replicas.full
             && matches!(
                 request,
@@ -50,6 +52,7 @@ impl Refusals<'_> {
                     | Request::Admin(Admin::Snapshot { .. })
                     | Request::Write(Write::Import { .. })
             )
+            && deletion_bytes(request).is_none()
         {
             return Some(self.refused_for_space(request, local.replica().leader()));
         }

@@ -292,6 +292,41 @@ fn followers_keep_trimmed_entries_only_while_a_replica_lacks_them() {
     });
 }
 
+/// Regression: the entries of the core needed space, so a full node refused the deletion that would free it.
+#[test]
+fn a_log_is_deleted_although_every_disk_is_full() {
+    for shape in [single_node, |_: &mut Profile| {}] {
+        scenario_with(shape, |s| {
+            let (operator, writer) = (s.client(), s.client());
+            let log = create(s, &operator, LogOptions::until_trimmed());
+            let (id, text) = (log.partition(0).id(), "x".repeat(50_000));
+            let append = |client: &Client, id| client.append_with(id, AppendOptions::new(), &text);
+            (0..60).for_each(|_| _ = s.wait(append(&writer, id)).unwrap());
+            s.nodes().into_iter().for_each(|node| s.world.set_capacity(node, Some(s.world.disk_used(node))));
+            let is_full = |node: u64| {
+                let run = s.run.borrow();
+                run.cluster.nodes[&node]
+                    .process
+                    .as_ref()
+                    .unwrap()
+                    .shard()
+                    .wal()
+                    .is_some_and(|wal| wal.is_full())
+            };
+            let is_full_everywhere = (0..500).any(|_| {
+                let _sent = append(&writer, id);
+                s.pass(ms(50));
+                s.nodes().into_iter().all(is_full)
+            });
+            assert!(is_full_everywhere);
+            s.kill(writer.id());
+            delete(s, &operator, &log);
+            s.until(PATIENCE, "space is back", || !s.nodes().into_iter().any(is_full));
+            s.wait(append(&operator, P0)).unwrap();
+        });
+    }
+}
+
 #[test]
 fn the_retention_in_a_node_s_file_removes_nothing() {
     scenario(|s| {
