@@ -6,6 +6,8 @@ use smallvec::SmallVec;
 
 /// The bytes that an entry or a change counts beside its content, in memory and in the WAL.
 pub(crate) const OVERHEAD_BYTES: usize = 128;
+/// The size up to which a full disk takes any batch without entries.
+const FULL_DISK_BYTES_MAX: usize = 4096;
 
 /// One change of one group. The journal stores it as it is, so the order of variants and fields is part of the format.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -112,6 +114,14 @@ impl Batch {
         self.changes.push((group, change));
         self.bytes += bytes + OVERHEAD_BYTES;
         self
+    }
+
+    /// Whether a full disk takes this batch: it is small and has no entries, or it only frees space.
+    pub(crate) fn suits_full_disk(&self) -> bool {
+        let frees = |(_, change): &(u64, GroupChange)| {
+            matches!(change, GroupChange::PurgeTo { .. } | GroupChange::DropGroup)
+        };
+        self.entries.is_empty() && self.bytes <= FULL_DISK_BYTES_MAX || self.changes.iter().all(frees)
     }
 
     /// Moves the changes of `later`, which are checked and divided, behind those of this batch. An append that

@@ -5,7 +5,6 @@
 
 use crate::Error;
 use crate::batch::Batch;
-use crate::journal::RECORD_BYTES_MAX;
 use crate::options::{Options, READS_MAX};
 use crate::recent::RecentEntries;
 use crate::table::{Effect, Extent, GroupTable};
@@ -235,7 +234,7 @@ impl Front {
             self.bell.wake();
             return Poll::Pending;
         }
-        if state.disk_is_full && (!batch.entries.is_empty() || batch.bytes > RECORD_BYTES_MAX) {
+        if state.disk_is_full && !batch.suits_full_disk() {
             return Poll::Ready(Err(Error::DiskFull));
         }
         state.table.check(&batch.changes)?;

@@ -18,7 +18,7 @@ pub(crate) const JOURNAL: PartitionId = PartitionId(0);
 /// The kind of the journal's records. The WAL reserves space for it, so that a purge can be committed on a full disk.
 pub(crate) const KIND: RecordKind = RecordKind::Configuration;
 /// Maximum bytes of a record of that kind that may use the reserve.
-pub(crate) const RECORD_BYTES_MAX: usize = 4096;
+const RECORD_BYTES_MAX: usize = 4096;
 const MORE: u8 = 0;
 const LAST: u8 = 1;
 

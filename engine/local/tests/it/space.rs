@@ -61,6 +61,24 @@ fn a_full_disk_refuses_entries() {
     assert_eq!(rig.unacknowledged(), 0);
 }
 
+/// Regression: more than 32 purges in one batch were refused with the advice to purge.
+#[test]
+fn a_full_disk_takes_any_number_of_purges_and_drops() {
+    let mut rig = Rig::opened(1);
+    rig.world.set_capacity(NODE, Some(rig.world.disk_used(NODE)));
+    let refusal = (0..1000).find_map(|group| {
+        rig.rest(Duration::from_millis(20));
+        rig.append(group, &[8000]).err()
+    });
+    assert_eq!(refusal, Some(Error::DiskFull));
+    assert_eq!(rig.write((0..40).map(|group| (group, Step::Remove("a")))), Err(Error::DiskFull));
+    rig.write((0..3000).map(|group| (group, if group % 100 == 0 { Step::Purge(1) } else { Step::Drop })))
+        .unwrap();
+    rig.settle();
+    assert_eq!(rig.unacknowledged(), 0);
+    rig.check();
+}
+
 #[test]
 fn a_write_that_overfills_the_disk_fails_the_log() {
     let mut rig = Rig::opened(1);
