@@ -218,9 +218,10 @@ configuration! {
         /// written.
         checkpoint_every: u64 = Node, Size(MIB, 64 * GIB, PAGE), Given("64MiB");
 
-        /// Size that the WAL of each shard is kept at, in bytes of segments. Above it, or when the disk has little
-        /// space left, the node asks state machines for snapshots, so that old segments can be freed. Nothing is
-        /// refused because of this value, and the WAL is larger if more must be kept.
+        /// Bytes of segments in which each shard keeps its partitions' entries as they arrived. Above it, the oldest
+        /// half is copied into sorted files. Entries that are removed within half the budget are written only once. A
+        /// larger budget takes more memory, and more space under load. Above twice the budget, appends wait for the
+        /// sorting.
         budget: u64 = Node, Size(64 * MIB, 1024 * GIB, PAGE), Given("4GiB");
 
         /// Idle time after which one empty batch is written. It proves to a later recovery that the last records were

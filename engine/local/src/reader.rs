@@ -8,7 +8,7 @@ use tidelog_io::Io;
 use tidelog_types::{Index, PartitionId, record};
 use tidelog_wal::{ReadError, ReadId, RecordRun, Wal};
 
-/// Maximum reads that the WAL has at once. With those of its compaction, they stay below its limit.
+/// Maximum reads that the WAL has at once. With its own, they stay below its limit.
 const IN_FLIGHT_MAX: usize = 16;
 /// The bounds of the bytes that one step asks for.
 const STEP_BYTES_MIN: usize = 4 << 10;

@@ -328,11 +328,14 @@ impl Command {
         }
     }
 
-    /// Whether a payload is a step in the deletion of a log. A full disk takes such commands.
+    /// Whether a payload is a step in deleting a log, or in setting its retention. A full disk takes such commands.
     pub fn frees_space(payload: &[u8]) -> bool {
         match Command::decode_authored(payload) {
             Some((Command::DeleteLog { .. }, _)) => true,
-            Some((Command::Attained(items), _)) => items.iter().any(|(_, goal)| goal.deleted),
+            Some((Command::AlterLog { spec, .. }, _)) => spec.settings.has_retention(),
+            Some((Command::Attained(items), _)) => {
+                items.iter().any(|(_, goal)| goal.deleted || goal.settings.has_retention())
+            }
             _ => false,
         }
     }

@@ -1,4 +1,5 @@
-//! The entries of the consistent core that a full disk takes, because they delete a log.
+//! The entries of the consistent core that a full disk takes, because they delete records: all of a log, or those
+//! beyond its retention.
 //!
 //! They use the space that is reserved for work that frees space. Clients can repeat a deletion without end, so a leader
 //! counts each one against the shard's [`FullDiskBudget`](crate::services::FullDiskBudget).
@@ -10,7 +11,7 @@ use crate::request::{BusyReason, Request, RequestError, Write};
 use tidelog_metadata::Command;
 use tidelog_types::{EntryMeta, PartitionId, RecordKind, record};
 
-/// Returns the size of a request's payload, if the request is a step in the deletion of a log.
+/// Returns the size of a request's payload, if the request is a step in a deletion.
 #[cold]
 pub(crate) fn deletion_bytes(request: &Request) -> Option<usize> {
     let Request::Write(Write::Append { partition: PartitionId::CORE, batch, .. }) = request else {

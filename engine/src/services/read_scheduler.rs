@@ -172,7 +172,7 @@ impl ReadScheduler {
             if !paced {
                 self.catch_up.forgive(peer);
             }
-            return Some((read, bytes, Sweep { others, paced }));
+            return Some((read, bytes, Sweep { others }));
         }
         self.sweeps.wait(peer, partition, urgent, position);
         None
@@ -361,7 +361,7 @@ mod tests {
         assert!(start(&mut reads, 1, true).is_none() && reads.deadline(&load, NOW) == Some(NOW));
         reads.sweep(&load, NOW, |_| {});
         for (id, urgent) in [(0, false), (1, true)] {
-            assert!(start(&mut reads, id, urgent).is_some_and(|sweep| sweep.others == 1 && !sweep.paced));
+            assert!(start(&mut reads, id, urgent).is_some_and(|sweep| sweep.others == 1));
         }
         assert!(reads.catch_up.next_at(peer) <= NOW, "later reads do not pay for these");
     }

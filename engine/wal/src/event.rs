@@ -162,8 +162,6 @@ pub struct Stats {
 pub struct Sweep {
     /// The number of other partitions that are about to be read within [`Sweep::NEAR_BYTES`] of the WAL.
     pub others: usize,
-    /// Whether the caller's [`RecordRun::read_bytes`] per second are limited.
-    pub paced: bool,
 }
 
 impl Sweep {

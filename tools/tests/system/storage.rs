@@ -44,8 +44,11 @@ fn filled_and_freed(system: FileSystem, rounds: u64) {
         |name| cluster.create_log(name, LogOptions::until_trimmed()).wait().expect("a log").partition(0);
     let (kept, mut large) = (create("kept"), create("large"));
     let bounds = |log: &Partition| log.describe().wait().expect("a full node answers").bounds;
-    let is_full =
-        |nodes: &crate::cluster::Cluster| nodes.status(1).is_some_and(|status| status["disk_full"] == true);
+    let is_full = |nodes: &crate::cluster::Cluster| {
+        nodes
+            .status(1)
+            .is_some_and(|status| status["disk_trouble"].as_str().is_some_and(|why| why.starts_with("full")))
+    };
     for round in 0..rounds {
         let before = bounds(&kept).end.0;
         while append(&large, &kept) || !is_full(&nodes) {}

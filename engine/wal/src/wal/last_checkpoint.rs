@@ -51,10 +51,13 @@ impl Wal {
             if self.core.growing.is_empty() {
                 if self.checkpoints.may_rest() {
                     while self.summaries.is_releasing() {
-                        self.summaries.release_spans(&mut self.core);
+                        self.summaries.advance(&mut self.core, io);
                     }
                     self.checkpoints.begin(&mut self.core, save);
                     has_begun = true;
+                }
+                while self.checkpoints.is_encoding() {
+                    self.checkpoints.encode(&self.core);
                 }
                 self.checkpoints.put(&mut self.core);
             }

@@ -295,6 +295,18 @@ fn followers_keep_trimmed_entries_only_while_a_replica_lacks_them() {
 /// Regression: the entries of the core needed space, so a full node refused the deletion that would free it.
 #[test]
 fn a_log_is_deleted_although_every_disk_is_full() {
+    freed_although_every_disk_is_full(delete);
+}
+
+#[test]
+fn a_retention_is_set_although_every_disk_is_full() {
+    freed_although_every_disk_is_full(|s, operator, _| {
+        let change = LogChange::new().retention_bytes(Some(100_000));
+        s.wait(operator.handle.cluster().alter_log("wal", change)).unwrap();
+    });
+}
+
+fn freed_although_every_disk_is_full(free: fn(&Scenario, &Client, &Log)) {
     for shape in [single_node, |_: &mut Profile| {}] {
         scenario_with(shape, |s| {
             let (operator, writer) = (s.client(), s.client());
@@ -320,7 +332,7 @@ fn a_log_is_deleted_although_every_disk_is_full() {
             });
             assert!(is_full_everywhere);
             s.kill(writer.id());
-            delete(s, &operator, &log);
+            free(s, &operator, &log);
             s.until(PATIENCE, "space is back", || !s.nodes().into_iter().any(is_full));
             s.wait(append(&operator, P0)).unwrap();
         });
