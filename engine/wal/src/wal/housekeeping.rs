@@ -91,7 +91,8 @@ impl Wal {
         if !core.events.is_empty() {
             return Some(core.clock.now);
         }
-        if core.failed {
+        // Housekeeping follows the submission of the batch. A caller that holds the batch back would spin until then.
+        if core.failed || self.is_ready() && core.rest.is_over(core.clock.now) {
             return None;
         }
         if idle && self.has_background() {

@@ -392,6 +392,19 @@ fn appends_wait_for_a_pass_that_is_far_behind_and_votes_do_not() {
     assert!(refused > 0 && stats.unsorted_bytes <= 10 * 4 * LARGE, "{refused} refusals: {stats:?}");
 }
 
+/// Regression: a shard that held its batch back for returning writers asked for its next turn at once, because a pass or
+/// a summary had work that only a flush does.
+#[test]
+fn a_pass_asks_for_no_turn_while_the_caller_holds_a_batch_back() {
+    let mut bare = before_a_pass(1);
+    begin_pass(&mut bare);
+    bare.until(|bare| {
+        bare.try_append(7).unwrap();
+        assert!(!bare.wal.is_ready() || bare.wal.deadline().is_none());
+        bare.stats().passes > 0
+    });
+}
+
 /// Nobody adds space. Each round fills the disk with three logs, and frees two thirds in some way.
 #[test]
 fn a_full_disk_is_freed_again_and_again() {
