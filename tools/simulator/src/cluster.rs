@@ -162,7 +162,7 @@ impl Node {
         std::mem::take(&mut self.sent.borrow_mut())
     }
 
-    /// Takes the base LSNs of the segments that a shard released since the last call. Each says whether the WAL was
+    /// Takes the positions of the files that a shard released since the last call. Each says whether the WAL was
     /// opened meanwhile.
     pub(crate) fn take_released(&mut self, shard: u32) -> Vec<(u64, GivenUp)> {
         let run_id = self.run_id_of(shard);

@@ -61,6 +61,8 @@ pub(crate) enum InjectedFault {
     LoseSegment,
     /// A segment's file is shorter than it was when its node starts.
     CutSegment,
+    /// An old segment, a sorted file or a summary is lost for good.
+    LoseFile,
     /// Power loss of an initial member during the bootstrap. Injected at the first boots.
     CrashInBootstrap,
     /// An initial member's disk is emptied before the bootstrap. Injected after the first boots.
@@ -77,7 +79,7 @@ const ELSEWHERE: [InjectedFault; 4] = [
     InjectedFault::RollBackDisk,
 ];
 
-const BLOWS: [(InjectedFault, &str); 26] = [
+const BLOWS: [(InjectedFault, &str); 27] = [
     (InjectedFault::Crash, "driver: crash of one"),
     (InjectedFault::Kill, "driver: kill of one"),
     (InjectedFault::CrashAll, "driver: crash of all"),
@@ -101,6 +103,7 @@ const BLOWS: [(InjectedFault, &str); 26] = [
     (InjectedFault::WipeDirectory, "driver: directory wiped"),
     (InjectedFault::LoseSegment, "driver: segment lost"),
     (InjectedFault::CutSegment, "driver: segment cut short"),
+    (InjectedFault::LoseFile, "driver: old file lost for good"),
     (InjectedFault::CrashInBootstrap, "driver: crash in bootstrap"),
     (InjectedFault::WipeInitialMember, "driver: initial member wiped"),
     (InjectedFault::RollBackDisk, "driver: disk rolled back"),
@@ -212,6 +215,11 @@ impl Schedule {
             if kinds.contains(&blow) {
                 blows.push((random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))), blow));
             }
+        }
+        if kinds.contains(&InjectedFault::LoseFile) {
+            // Late in the run, when there are old files.
+            let end = (seconds * SECOND).max(3 * SECOND);
+            blows.push((random.between((2 * end / 3, end)), InjectedFault::LoseFile));
         }
         if kinds.contains(&InjectedFault::RestartWhileFull) {
             for _ in 0..random.between((1, 3)) {

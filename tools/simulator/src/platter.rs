@@ -2,10 +2,12 @@
 //! see disks only through it.
 //!
 //! It gets bytes that became durable, and reports the batches and segment headers in them. Other bytes are
-//! skipped. An incomplete batch is reported as such, because only whole batches should ever become durable.
+//! skipped. An incomplete batch is reported as such, because only whole batches should ever become durable. It also
+//! reads the records of sorted files and summaries.
 
 use crate::members::Members;
 use crate::payload::Label;
+use std::ops::Range;
 use std::sync::Arc;
 use tidelog_sim::World;
 use tidelog_types::{Fence, ResourceId};
@@ -13,6 +15,8 @@ use tidelog_types::{Fence, ResourceId};
 const PAGE: usize = 4096;
 const HEAD: usize = 64;
 const BATCH_HEAD: usize = 128;
+/// The position of the first sorted file.
+pub(crate) const SORTED_FROM: u64 = 1 << 62;
 /// Flags of a record. With either, the extension follows the header.
 const EXTENDED: u8 = 1;
 const PREVIOUS: u8 = 2;
@@ -65,10 +69,10 @@ pub(crate) mod kind {
         matches!(kind, LOST | LOST_MEMBERS)
     }
 
-    /// Whether the record only repeats other records or leaves their meaning unchanged: a move marker, a checkpoint, a
-    /// summary, or a note of lost copies.
+    /// Whether the record only repeats other records or leaves their meaning unchanged: a move marker, a checkpoint,
+    /// or a note of lost copies.
     pub(crate) const fn is_derived(kind: u8) -> bool {
-        matches!(kind, CHECKPOINT_CHUNK | CHECKPOINT_END | MOVED | SUMMARY | LOST_COPIES)
+        matches!(kind, CHECKPOINT_CHUNK | CHECKPOINT_END | MOVED | LOST_COPIES)
     }
 }
 
@@ -172,7 +176,22 @@ pub(crate) fn files_of(world: &World, node: u64, shard: u32) -> Vec<(String, u64
 
 /// Returns the base LSN in a segment's file name, or `None` for any other file.
 pub(crate) fn segment_base(path: &str) -> Option<u64> {
-    let stem = path.rsplit('/').next()?.strip_suffix(".wal")?;
+    position(path, ".wal")
+}
+
+/// Returns the position in a sorted file's name, or `None` for any other file.
+pub(crate) fn sorted_position(path: &str) -> Option<u64> {
+    position(path, ".sorted")
+}
+
+/// Returns the position and the final path of a sorted file, which may still have its temporary name.
+pub(crate) fn sorted_or_unfinished(path: &str) -> Option<(u64, String)> {
+    let unfinished = position(path, ".tmp").filter(|position| *position >= SORTED_FROM);
+    Some((unfinished.or(sorted_position(path))?, path.replace(".tmp", ".sorted")))
+}
+
+fn position(path: &str, extension: &str) -> Option<u64> {
+    let stem = path.rsplit('/').next()?.strip_suffix(extension)?;
     if stem.len() == 16 { u64::from_str_radix(stem, 16).ok() } else { None }
 }
 
@@ -271,7 +290,7 @@ pub(crate) fn record(bytes: &[u8]) -> Result<(Record, usize), String> {
     let payload_crc = crc32c::crc32c(payload);
     let kind = head[12];
     // The payload of padding is arbitrary.
-    if payload_crc != u32_at(head, 4) && kind < kind::ENTRIES {
+    if payload_crc != u32_at(head, 4) && (kind < kind::ENTRIES || kind == kind::SUMMARY) {
         return Err("payload checksum".into());
     }
     let session = (kind == kind::DATA && extended && u64_at(head, 64) != 0)
@@ -336,6 +355,43 @@ pub(crate) fn records(bytes: &[u8]) -> Result<Vec<Record>, String> {
     Ok(out)
 }
 
+/// The records of the sorted file at `position` with their offsets: the entries, and then the pieces of its summary. The
+/// old bytes of a spare may follow these. The list ends at any damage.
+pub(crate) fn sorted_records(bytes: &[u8], position: u64) -> Vec<(u64, Record)> {
+    let (mut out, mut at) = (Vec::new(), 0);
+    while let Some(Ok((record, len))) = bytes.get(at..).map(record) {
+        let is_piece = (record.kind, record.index) == (kind::SUMMARY, position);
+        if !is_piece && record.kind >= kind::ENTRIES {
+            break;
+        }
+        out.push((at as u64, record));
+        if is_piece && is_last_piece(&bytes[at..]) {
+            break;
+        }
+        at += len;
+    }
+    out
+}
+
+/// The bytes of each record in the file of a segment's summary, or `None` if the summary is not whole.
+pub(crate) fn summary_records(bytes: &[u8]) -> Option<Vec<Range<u64>>> {
+    let (mut out, mut at) = (Vec::new(), 0);
+    loop {
+        let rest = bytes.get(at..)?;
+        let (_, len) = record(rest).ok().filter(|(record, _)| record.kind == kind::SUMMARY)?;
+        out.push(at as u64..(at + len) as u64);
+        if is_last_piece(rest) {
+            return Some(out);
+        }
+        at += len;
+    }
+}
+
+/// Whether the record at the start of `bytes` is the last piece of its summary.
+fn is_last_piece(bytes: &[u8]) -> bool {
+    u32_at(bytes, HEAD + 4).checked_add(1) == Some(u32_at(bytes, HEAD + 8))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -387,6 +443,32 @@ mod tests {
             // The footer, and zeros behind a payload, are not the checkers' business.
             assert!(!whole || at >= BATCH_HEAD + 192 - 59, "byte {at}");
         }
+    }
+
+    #[test]
+    fn a_sorted_file_ends_with_its_summary() {
+        let framed = |kind: u8, index: u64, payload: &[u8]| {
+            let mut bytes = [&[0; HEAD], payload].concat();
+            bytes[4..8].copy_from_slice(&crc32c::crc32c(payload).to_le_bytes());
+            (bytes[8], bytes[12]) = (payload.len() as u8, kind);
+            bytes[24..32].copy_from_slice(&index.to_le_bytes());
+            let crc = crc32c::crc32c(&bytes[4..HEAD]);
+            bytes[..4].copy_from_slice(&crc.to_le_bytes());
+            bytes.resize(bytes.len().next_multiple_of(HEAD), 0);
+            bytes
+        };
+        let summary =
+            framed(kind::SUMMARY, SORTED_FROM, &example(include_str!("../../../docs/formats/summary.md")));
+        let [one, two, stale] = [7, 8, 9].map(|index| framed(kind::DATA, index, b"payload"));
+        let mut file = [&one[..], &two, &summary, &stale].concat();
+        let found = |file: &[u8]| {
+            Vec::from_iter(sorted_records(file, SORTED_FROM).iter().map(|(at, record)| (*at, record.index)))
+        };
+        assert_eq!(found(&file), [(0, 7), (128, 8), (256, SORTED_FROM)]);
+        file[200 - 4] ^= 1;
+        assert_eq!(found(&file), [(0, 7)]);
+        assert_eq!(summary_records(&summary).map(|records| records.len()), Some(1));
+        assert_eq!(summary_records(&summary[..100]), None);
     }
 
     #[test]

@@ -18,9 +18,8 @@ pub(crate) const PORT: u16 = 7101;
 /// The first client's id in the world.
 pub(crate) const CLIENTS_FROM: u64 = 101;
 
-/// Checkpoints, and going over the budget, happen many times in a short run.
+/// Checkpoints happen many times in a short run.
 const CHECKPOINT_EVERY: u64 = 256 << 10;
-const LOG_BYTES_TARGET: u64 = 4 << 20;
 
 /// The maximum receive buffer of a connection.
 const CONNECTION_BYTES: usize = 1 << 20;
@@ -94,6 +93,8 @@ pub(crate) struct Profile {
     batches_in_flight: usize,
     tuning: Tuning,
     large: bool,
+    /// Whether batches and segments have half their usual size.
+    halved: bool,
     cache_bytes: usize,
     spares: usize,
     pub(crate) in_flight_bytes: u64,
@@ -118,7 +119,10 @@ pub(crate) struct Profile {
     pub(crate) rivals: bool,
     /// Sessions that a connection may open.
     pub(crate) sessions_per_connection: usize,
-    log_bytes_target: u64,
+    /// The WAL's budget for unsorted segments.
+    pub(crate) log_bytes_target: u64,
+    /// Whether a cluster with state machines and changing members takes new nodes, although snapshots shorten its logs.
+    takes_nodes_despite_snapshots: bool,
     /// Whether the members of partitions change.
     pub(crate) moves: bool,
     /// A node that joins after the faults. It is not in `nodes` until then.
@@ -175,6 +179,7 @@ impl Profile {
             batches_in_flight: if random.below(4) == 0 { 2 } else { 1 },
             tuning: Tuning::DEFAULT,
             large,
+            halved: false,
             cache_bytes: usize::try_from(random.between((64 << 10, 2 << 20))).unwrap_or(1 << 20),
             spares: usize::try_from(random.between((1, 2))).unwrap_or(1),
             in_flight_bytes: random.between((32 << 10, 256 << 10)),
@@ -187,7 +192,7 @@ impl Profile {
             catch_up_rate: if random.coin() { random.between((4 << 20, 32 << 20)) } else { 0 },
             scrub_every: Duration::from_millis(random.between((1_000, 8_000))),
             retention: Profile::draw_retention(random),
-            // Long enough for crashes, checkpoints and compaction to meet such a log.
+            // Long enough for crashes, checkpoints and passes to meet such a log.
             removed_age: Duration::from_secs(2),
             fences_kept: 0,
             failing_cores: Vec::new(),
@@ -205,8 +210,8 @@ impl Profile {
                 0 => usize::try_from(random.between((1, 3))).unwrap_or(1),
                 _ => 256,
             },
-            // The WAL is either always over its target or never. Space must be reclaimed in both cases.
-            log_bytes_target: if random.coin() { LOG_BYTES_TARGET } else { u64::MAX },
+            log_bytes_target: u64::MAX,
+            takes_nodes_despite_snapshots: !random.coin(),
             embedded: random.below(3) == 0,
             disk_bytes: None,
             shards: Vec::new(),
@@ -261,6 +266,14 @@ impl Profile {
                 write_interval: Duration::from_millis([0, 0, 1, 5][random.below(4) as usize]),
             };
         }
+    }
+
+    /// Most clusters get a budget of a few segments at most, so that passes run all the time.
+    pub(crate) fn draw_sorting(&mut self, random: &mut Random) {
+        // The size of a small disk is already drawn, in segments.
+        self.halved = !self.large && self.disk_bytes.is_none() && random.below(4) != 0;
+        let segments = [0, 0, 0, 1, 1, 2, 4, u64::MAX][random.below(8) as usize];
+        self.log_bytes_target = segments.saturating_mul(self.segment_bytes());
     }
 
     /// Draws the kinds of state machines. In some clusters one node loses its states, or the last nodes have none.
@@ -323,7 +336,7 @@ impl Profile {
     /// log.
     pub(crate) fn takes_new_nodes(&self) -> bool {
         let whole = !self.has_retention() && !self.leaves_behind();
-        let snapshots = self.machines && (!self.moves || self.log_bytes_target != u64::MAX);
+        let snapshots = self.machines && !(self.moves && self.takes_nodes_despite_snapshots);
         whole && !snapshots && !self.liar && self.replication >= 3
     }
 
@@ -403,7 +416,7 @@ impl Profile {
             core_fault: fail_at_poison,
             rivals: false,
             sessions_per_connection: 256,
-            log_bytes_target: u64::MAX,
+            takes_nodes_despite_snapshots: true,
             ..Profile::plain(&mut Random::new(0))
         }
     }
@@ -491,7 +504,11 @@ impl Profile {
 
     /// Returns the size of the largest WAL batch.
     const fn batch_bytes_max(&self) -> usize {
-        if self.large { 4 << 20 } else { 512 << 10 }
+        match (self.large, self.halved) {
+            (true, _) => 4 << 20,
+            (false, false) => 512 << 10,
+            (false, true) => 256 << 10,
+        }
     }
 
     /// Returns the size of a WAL segment.

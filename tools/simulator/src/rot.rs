@@ -7,16 +7,21 @@
 //! A checkpoint is damaged only if no other damaged one could be used by an opening, until two newer ones are
 //! named, and only if no entry is damaged in the part of the log that an opening without the checkpoint would
 //! read. The reverse holds for entries. Two such faults in one node would destroy both copies of its
-//! replicas' knowledge about entries that were removed everywhere. A summary may be damaged at any time,
-//! because its segment has the same information.
+//! replicas' knowledge about entries that were removed everywhere.
+//!
+//! After a pass an entry has several copies on one disk, and the atlas does not know which of them the WAL uses. So a
+//! peer's entry is good only if none of its copies is damaged, and an entry awaits repair only if all of them are.
 //!
 //! Only proven batches are damaged, because one disk alone cannot tell a damaged end from a torn one. The
 //! exception is the end of a log that few nodes have ([`crate::tail`]). There the last batch is damaged while
 //! its node is down, and its footer stays readable. Each entry in it has a good copy elsewhere, or is on no
 //! other disk. In the second case all others can deny it.
 
-use crate::checkers::{BatchLocation, Checkers, DiskChecker, StoredEntry};
+mod files;
+
+use crate::checkers::{BatchLocation, Checkers, DiskChecker, EntryKey, StoredEntry};
 use crate::platter;
+use files::{DamagedFiles, Harm};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_sim::{Random, World};
 
@@ -29,8 +34,6 @@ const BATCH_HEAD: u64 = 128;
 const TAIL: usize = 4;
 /// The number of batches tried for one injection.
 const TRIES: usize = 24;
-/// The number of newest segment files, including the prepared one, that may lack a summary.
-const NEWEST: usize = 4;
 
 /// A kind of corruption.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -66,13 +69,11 @@ const ROTS: [(Rot, &str); 7] = [
 enum BatchContents {
     Moved,
     Checkpoint,
-    Summary,
 }
 
-const HOLDS: [(BatchContents, &str); 3] = [
+const HOLDS: [(BatchContents, &str); 2] = [
     (BatchContents::Moved, "damage to moved entries"),
     (BatchContents::Checkpoint, "damage to a checkpoint"),
-    (BatchContents::Summary, "damage to a summary"),
 ];
 
 impl BatchContents {
@@ -80,17 +81,18 @@ impl BatchContents {
         match self {
             BatchContents::Moved => place.moved,
             BatchContents::Checkpoint => place.checkpoint.is_some(),
-            BatchContents::Summary => place.summary.is_some(),
         }
     }
 }
 
 /// The report name of damage to the last batch of a WAL.
 pub(crate) const TAIL_STRUCK: &str = "damage: unproven tail";
+const SEGMENT_MISSING: &str = "damage: old segment missing";
 
 /// Returns the report names of all kinds and targets of damage.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
-    ROTS.iter().map(|(_, name)| *name).chain(HOLDS.iter().map(|(_, name)| *name)).chain([TAIL_STRUCK])
+    let of_batches = ROTS.iter().map(|(_, name)| *name).chain(HOLDS.iter().map(|(_, name)| *name));
+    of_batches.chain([TAIL_STRUCK, SEGMENT_MISSING]).chain(files::OF_SORTED).chain(files::OF_SUMMARY)
 }
 
 /// The record of all injected damage.
@@ -102,10 +104,7 @@ pub(crate) struct FaultAtlas {
     footers: BTreeMap<ShardOf, BTreeSet<u64>>,
     /// Segments with a damaged header copy that is not known to be repaired, by shard and base LSN.
     headers: BTreeSet<(ShardOf, u64)>,
-    /// The summarized segment's base LSN for each damaged batch with a piece of a summary, by shard and LSN.
-    summaries: BTreeMap<(ShardOf, u64), u64>,
-    /// Batches with a page that cannot be read, by shard and LSN.
-    unreadable: BTreeSet<(ShardOf, u64)>,
+    files: DamagedFiles,
     /// The damaged last batch of each WAL that was not opened since, as (LSN, number of openings).
     tails: BTreeMap<ShardOf, (u64, u64)>,
     /// Whether any damage was ever injected.
@@ -124,6 +123,12 @@ impl FaultAtlas {
         self.forget(checkers);
         self.headers.retain(|(shard, base)| header_is_bad(world, *shard, *base));
         let Some(disk) = checkers.disk(shard) else { return Vec::new() };
+        if random.below(3) == 0 {
+            let harm = if random.coin() { Harm::Flip } else { Harm::Unreadable };
+            if let Some(name) = self.strike_file(world, checkers, random, shard, harm) {
+                return vec![name];
+            }
+        }
         let Some((rot, name)) = random.pick(&ROTS).copied() else { return Vec::new() };
         let places = disk.places();
         // Half of the time, aim at a batch with special contents.
@@ -147,6 +152,67 @@ impl FaultAtlas {
         Vec::new()
     }
 
+    /// Removes an old segment, a sorted file or a summary from a disk whose node is down, if the atlas permits. Returns
+    /// the report name if it did.
+    pub(crate) fn remove_file(
+        &mut self,
+        world: &World,
+        checkers: &Checkers,
+        random: &mut Random,
+        shard: ShardOf,
+    ) -> Option<&'static str> {
+        self.forget(checkers);
+        let segment = if random.coin() { self.remove_segment(world, checkers, random, shard) } else { None };
+        segment.or_else(|| self.strike_file(world, checkers, random, shard, Harm::Missing))
+    }
+
+    /// Removes a segment that no opening reads.
+    fn remove_segment(
+        &mut self,
+        world: &World,
+        checkers: &Checkers,
+        random: &mut Random,
+        shard: ShardOf,
+    ) -> Option<&'static str> {
+        let disk = checkers.disk(shard)?;
+        let old = platter::files_of(world, shard.0, shard.1).into_iter().filter_map(|(path, bytes)| {
+            let base = platter::segment_base(&path)?;
+            (base + bytes < FaultAtlas::read_from(disk)).then_some((path, base..base + bytes))
+        });
+        let (path, held) = random.pick(&Vec::from_iter(old)).cloned()?;
+        let may =
+            self.is_repairable_from_peers(checkers, shard, |_, entry| held.contains(&entry.batch), false);
+        if !may || !world.remove(shard.0, path) {
+            return None;
+        }
+        let batches = disk.places().iter().map(|place| place.lsn).filter(|lsn| held.contains(lsn));
+        self.bad.entry(shard).or_default().extend(batches);
+        self.struck = true;
+        Some(SEGMENT_MISSING)
+    }
+
+    /// Damages a sorted file whose entries other nodes have, or a summary.
+    fn strike_file(
+        &mut self,
+        world: &World,
+        checkers: &Checkers,
+        random: &mut Random,
+        shard: ShardOf,
+        harm: Harm,
+    ) -> Option<&'static str> {
+        let sorted = Vec::from_iter(checkers.disk(shard)?.sorted.iter());
+        let file = random.pick(&sorted).filter(|file| {
+            random.below(3) != 0
+                && self.is_repairable_from_peers(checkers, shard, |key, _| file.holds(key), false)
+        });
+        let name = match file {
+            Some(file) => self.files.strike_sorted(world, random, (shard, file), harm),
+            None => self.files.strike_summary(world, random, shard, harm),
+        };
+        self.struck |= name.is_some();
+        name
+    }
+
     /// Damages the last batch of a disk whose node is down, if the atlas permits. Returns whether it did.
     pub(crate) fn strike_tail(
         &mut self,
@@ -165,7 +231,7 @@ impl FaultAtlas {
             && self.may_lose(disk, shard, &place)
             && !self.is_touched(shard, &place)
             && !before.is_some_and(|before| self.is_touched(shard, before))
-            && self.is_repairable_from_peers(checkers, disk, shard, place.lsn, true);
+            && self.is_repairable_from_peers(checkers, shard, |_, entry| entry.batch == place.lsn, true);
         let records = place.records_end.saturating_sub(BATCH_HEAD);
         let Some((path, base)) = file(world, shard, place.lsn).filter(|_| may && records > 0) else {
             return false;
@@ -191,19 +257,31 @@ impl FaultAtlas {
         !self.struck
     }
 
-    /// Returns the live entries whose newest copy on a disk is damaged, as (node, partition, index).
+    /// Returns the live entries whose copies on a disk are all damaged, as (node, partition, index).
     pub(crate) fn unhealed(&self, checkers: &Checkers) -> Vec<(u64, u64, u64)> {
         let mut out = Vec::new();
-        if self.bad.is_empty() {
+        if self.bad.is_empty() && self.files.is_empty() {
             return out;
         }
         for (shard, disk) in checkers.disks() {
-            for (partition, log) in disk.logs() {
-                let bad = log.live().filter(|(_, entry)| self.is_bad(shard, entry.batch));
-                out.extend(bad.map(|(index, _)| (shard.0, partition, index)));
-            }
+            let bad = disk.live().filter(|(key, entry)| {
+                self.has_bad_copy((shard, disk), *key, entry)
+                    && disk.sorted.holding(*key).all(|file| self.files.is_bad(shard, file))
+                    && (self.is_bad(shard, entry.batch) || !disk.has_batch(entry.batch))
+            });
+            out.extend(bad.map(|((partition, index, _), _)| (shard.0, partition, index)));
         }
         out
+    }
+
+    /// Whether any copy of an entry on a disk is damaged.
+    pub(crate) fn has_bad_copy(
+        &self,
+        (shard, disk): (ShardOf, &DiskChecker),
+        key: EntryKey,
+        entry: &StoredEntry,
+    ) -> bool {
+        self.is_bad(shard, entry.batch) || disk.sorted.holding(key).any(|file| self.files.is_bad(shard, file))
     }
 
     /// Returns the damaged checkpoints that a WAL still names, as (shard, position).
@@ -220,40 +298,17 @@ impl FaultAtlas {
         out.into_iter().collect()
     }
 
-    /// Returns the segments with a damaged header copy or summary, as (shard, base LSN, which of the two).
-    ///
-    /// A damaged summary counts while its segment has live entries and no later good summary. The newest segments need
-    /// none, because an opening may hold them in memory. Nor does a segment that is partly unreadable.
-    pub(crate) fn not_rewritten(
-        &self,
-        world: &World,
-        checkers: &Checkers,
-    ) -> Vec<(ShardOf, u64, &'static str)> {
-        let heads = self.headers.iter().filter(|(shard, base)| header_is_bad(world, *shard, *base));
-        let mut out: Vec<_> = heads.map(|(shard, base)| (*shard, *base, "header")).collect();
-        for ((shard, lsn), base) in &self.summaries {
-            let Some(disk) = checkers.disk(*shard) else { continue };
-            let mut bases: Vec<u64> = platter::files_of(world, shard.0, shard.1)
-                .iter()
-                .filter_map(|(path, _)| platter::segment_base(path))
-                .collect();
-            bases.sort_unstable();
-            let newer = bases.iter().filter(|other| *other > base).count();
-            let Some(end) = bases.iter().find(|other| *other > base) else { continue };
-            let held = |entry: &StoredEntry| (*base..*end).contains(&entry.batch);
-            let wanted = disk.logs().any(|(_, log)| log.live().any(|(_, entry)| held(entry)));
-            let again = disk.places().iter().any(|place| {
-                place.summary == Some(*base) && place.lsn > *lsn && !self.is_bad(*shard, place.lsn)
-            });
-            let readable = self.unreadable.range((*shard, *base)..(*shard, *end)).next().is_none();
-            if bases.contains(base) && newer >= NEWEST && wanted && readable && !again {
-                out.push((*shard, *base, "summary"));
-            }
-        }
-        out
+    /// Returns the segments with a damaged copy of their header, as (shard, base LSN).
+    pub(crate) fn bad_headers(&self, world: &World) -> Vec<(ShardOf, u64)> {
+        self.headers.iter().copied().filter(|(shard, base)| header_is_bad(world, *shard, *base)).collect()
     }
 
-    pub(crate) fn is_bad(&self, shard: ShardOf, batch: u64) -> bool {
+    /// Returns the paths of the damaged sorted files, and of the segments with a damaged summary.
+    pub(crate) fn bad_files(&self, world: &World, checkers: &Checkers) -> Vec<(ShardOf, String)> {
+        self.files.not_replaced(world, checkers)
+    }
+
+    fn is_bad(&self, shard: ShardOf, batch: u64) -> bool {
         self.bad.get(&shard).is_some_and(|bad| bad.contains(&batch))
             || self.tails.get(&shard).is_some_and(|(tail, _)| *tail == batch)
     }
@@ -262,8 +317,9 @@ impl FaultAtlas {
         self.is_bad(shard, place.lsn) || self.footers.get(&shard).is_some_and(|f| f.contains(&place.lsn))
     }
 
-    /// Forgets damage in released segments.
+    /// Forgets damage in released files.
     pub(crate) fn forget(&mut self, checkers: &Checkers) {
+        self.files.forget(checkers);
         // An opening that found the tail damaged recorded the loss, and continues at the tail's position.
         self.tails.retain(|shard, (_, openings)| {
             checkers.disk(*shard).is_some_and(|disk| disk.openings == *openings)
@@ -314,32 +370,29 @@ impl FaultAtlas {
             && !touched(place)
             && !touched(next)
             && !before.is_some_and(touched)
-            && self.is_repairable_from_peers(checkers, disk, shard, place.lsn, false)
+            && self.is_repairable_from_peers(checkers, shard, |_, entry| entry.batch == place.lsn, false)
     }
 
-    /// Whether each entry in a batch has a good copy on another disk or, with `may_be_alone`, is on no other disk.
+    /// Whether each live entry that `is_hit` has a good copy on another disk or, with `may_be_alone`, is on no other disk.
     fn is_repairable_from_peers(
         &self,
         checkers: &Checkers,
-        disk: &DiskChecker,
         shard: ShardOf,
-        batch: u64,
+        is_hit: impl Fn(EntryKey, &StoredEntry) -> bool,
         may_be_alone: bool,
     ) -> bool {
-        disk.logs().all(|(partition, log)| {
-            log.live().filter(|(_, entry)| entry.batch == batch).all(|(index, entry)| {
-                let others = checkers.disks().filter(|(other, _)| other.0 != shard.0);
-                let copies: Vec<_> = others
-                    .filter_map(|(other, disk)| Some((other, disk.log(partition).entry(index)?)))
-                    .filter(|(_, copy)| copy.generation == entry.generation)
-                    .collect();
-                let good = |(other, copy): &(ShardOf, &StoredEntry)| {
-                    copy.hash == entry.hash && !copy.lost && !self.is_bad(*other, copy.batch)
-                };
-                // Such a partition may commit an entry on one disk, and a move could leave only the damaged copy.
-                !checkers.catalog.is_thin(partition)
-                    && (copies.iter().any(good) || may_be_alone && copies.is_empty())
-            })
+        let live = checkers.disk(shard).into_iter().flat_map(DiskChecker::live);
+        live.filter(|(key, entry)| is_hit(*key, entry)).all(|(key @ (partition, index, _), entry)| {
+            let others = checkers.disks().filter(|(other, _)| other.0 != shard.0);
+            let copies: Vec<_> = others
+                .filter_map(|other| Some((other, other.1.log(partition).entry(index)?)))
+                .filter(|(_, copy)| copy.generation == entry.generation)
+                .collect();
+            let has_good = copies.iter().any(|(other, copy)| {
+                copy.hash == entry.hash && !copy.lost && !self.has_bad_copy(*other, key, copy)
+            });
+            // Such a partition may commit an entry on one disk, and a move could leave only the damaged copy.
+            !checkers.catalog.is_thin(partition) && (has_good || may_be_alone && copies.is_empty())
         })
     }
 
@@ -376,7 +429,6 @@ impl FaultAtlas {
                 world.flip(shard.0, &path, offset + BATCH_HEAD + random.below(records))
             }
             Rot::Unreadable => {
-                self.unreadable.insert((shard, place.lsn));
                 world.make_unreadable(shard.0, &path, offset + random.below(len / PAGE) * PAGE, PAGE)
             }
             Rot::LostWrite => {
@@ -395,9 +447,6 @@ impl FaultAtlas {
             }
         };
         self.bad.entry(shard).or_default().insert(place.lsn);
-        if let Some(base) = place.summary {
-            self.summaries.insert((shard, place.lsn), base);
-        }
         done.then_some(())
     }
 }

@@ -272,6 +272,7 @@ impl Run {
         ]);
         faults.extend(refusals.into_iter().zip(self.workload.refusals()));
         faults.extend(self.workload.deeds());
+        faults.extend(self.checkers.sorting());
         faults.extend(
             self.outlived.counts().into_iter().chain(self.segments.counts()).chain(self.ambush.counts()),
         );
@@ -592,6 +593,9 @@ impl Run {
         }
         if let InjectedFault::LoseSegment | InjectedFault::CutSegment = blow {
             return self.take_segment(blow, any);
+        }
+        if blow == InjectedFault::LoseFile {
+            return self.lose_file(any);
         }
         *self.dealt.entry(blow.name()).or_insert(0) += 1;
         match blow {

@@ -26,13 +26,13 @@ pub(crate) struct TapIo {
     inner: SharedIo,
     in_flight: BTreeMap<IoTag, InFlight>,
     bytes_in_flight: u64,
-    /// Files that batches were written to.
+    /// Files that batches were written to, and that have not been used for anything else since.
     logs: BTreeSet<FileId>,
-    /// The error of a failed write or sync of a batch, until it is taken.
+    /// The error of a failed write or sync of a batch or of the WAL's directory, until it is taken.
     failed: Option<String>,
     /// The errors of the device for operations other than reads.
     device_errors: BTreeSet<String>,
-    /// The base LSNs of segments that were renamed or removed, until they are taken.
+    /// The positions of segments and sorted files that were renamed or removed, until they are taken.
     released: Vec<u64>,
     out: Vec<Completion>,
 }
@@ -41,6 +41,7 @@ pub(crate) struct TapIo {
 struct InFlight {
     bytes: u64,
     batch: bool,
+    directory: bool,
     reads: bool,
 }
 
@@ -78,21 +79,25 @@ impl TapIo {
         self.device_errors.iter().any(|error| message.contains(error))
     }
 
-    /// Takes the base LSNs of the segments released since the last call.
+    /// Takes the positions of the files released since the last call.
     pub(crate) fn take_released(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.released)
     }
 
     fn note(&mut self, tag: IoTag, op: &Op) {
         if let Op::Rename { from: path, .. } | Op::Remove { path } = op {
-            self.released.extend(platter::segment_base(&path.to_string_lossy()));
+            let path = path.to_string_lossy();
+            self.released.extend(platter::segment_base(&path).or(platter::sorted_position(&path)));
         }
         let of_wal = tag.class == IoClass::Wal;
         let (bytes, batch) = match op {
             Op::Write { file, data, .. } | Op::WriteDurable { file, data, .. } => {
-                let batch = of_wal && data.first().is_some_and(|piece| piece.starts_with(b"TLba"));
+                let begins = |magic| of_wal && data.first().is_some_and(|piece| piece.starts_with(magic));
+                let batch = begins(b"TLba");
                 if batch {
                     self.logs.insert(*file);
+                } else if !begins(b"TLsg") {
+                    self.logs.remove(file);
                 }
                 (data.iter().map(|piece| piece.len() as u64).sum(), batch)
             }
@@ -106,7 +111,8 @@ impl TapIo {
         };
         self.bytes_in_flight += bytes;
         let reads = matches!(op, Op::Read { .. });
-        if let Some(old) = self.in_flight.insert(tag, InFlight { bytes, batch, reads }) {
+        let directory = of_wal && matches!(op, Op::SyncDir { .. });
+        if let Some(old) = self.in_flight.insert(tag, InFlight { bytes, batch, directory, reads }) {
             self.bytes_in_flight -= old.bytes;
         }
     }
@@ -134,7 +140,7 @@ impl Io for TapIo {
             if let Some(op) = self.in_flight.remove(&completion.tag) {
                 self.bytes_in_flight -= op.bytes;
                 let Err(error) = &completion.result else { continue };
-                if op.batch {
+                if op.batch || op.directory && error.kind != IoErrorKind::NoSpace {
                     self.failed.get_or_insert_with(|| error.to_string());
                 }
                 if !op.reads && matches!(error.kind, IoErrorKind::Device | IoErrorKind::ShortWrite) {

@@ -302,8 +302,8 @@ impl<'a, S: Subject> Run<'a, S> {
     fn damage(&mut self, node: NodeId) -> Verdict {
         self.count("damaged files");
         let mut files = self.cluster.world.files(node.0);
-        files
-            .retain(|(path, _)| path.ends_with(".snap") || path.ends_with(".wal") && !path.contains("free-"));
+        let has_data = |path: &str| [".snap", ".wal", ".sorted"].iter().any(|end| path.ends_with(end));
+        files.retain(|(path, _)| has_data(path) && !path.contains("free-"));
         if let Some((path, bytes)) = self.random.pick(&files) {
             self.cluster.world.flip(node.0, path, self.random.below((*bytes).min(256 << 10)));
         }

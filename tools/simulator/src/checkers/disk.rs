@@ -8,6 +8,7 @@
 use super::content::Contents;
 use super::durable_log::{DurableLog, StoredEntry};
 use super::place::BatchLocation;
+use super::sorted::{EntryKey, SortedFile, SortedFiles};
 use super::violation::{Verdict, broken, ensure};
 use crate::platter::{self, Batch, Record, kind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,10 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The LSN that stands for no batch.
 const NONE: u64 = u64::MAX;
 
-/// The phase in which a segment file was removed or renamed.
+/// The phase in which a segment or a sorted file was removed or renamed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum GivenUp {
-    /// While the WAL was running. The segment must hold no live data at that moment.
+    /// While the WAL was running. The file must not be needed at that moment.
     Running,
     /// While the WAL was being opened, or in a turn that opened it. The leftovers of an unfinished opening are removed
     /// then, and their position is reused.
@@ -85,7 +86,8 @@ pub(crate) struct DiskChecker {
     pub(crate) removed: Vec<PendingTruncation>,
     /// The partitions that were dropped since the last check.
     pub(crate) forgotten: Vec<u64>,
-    /// The base LSNs of released segments that have not been checked yet.
+    pub(crate) sorted: SortedFiles,
+    /// The positions of released files that have not been checked yet.
     given_up: Vec<(u64, GivenUp)>,
     /// The number of completed openings.
     pub(crate) openings: u64,
@@ -122,6 +124,24 @@ impl DiskChecker {
         &self.places
     }
 
+    /// Whether a batch lies in a segment that was not given up.
+    pub(crate) fn has_batch(&self, lsn: u64) -> bool {
+        self.places.iter().any(|place| place.lsn == lsn)
+    }
+
+    /// Returns the live entries of all partitions.
+    pub(crate) fn live(&self) -> impl Iterator<Item = (EntryKey, &StoredEntry)> {
+        self.logs().flat_map(|(partition, log)| {
+            log.live().map(move |(index, entry)| ((partition, index, entry.hash), entry))
+        })
+    }
+
+    /// Returns the length of the newest checkpoint that is named.
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
+        let (newest, _) = self.named();
+        self.places.iter().filter(|place| place.checkpoint == newest).map(|place| place.chunk_bytes).sum()
+    }
+
     /// Whether later batches prove that a batch is durable.
     pub(crate) fn is_proven(&self, place: &BatchLocation) -> bool {
         place.lsn < if place.epoch == self.epoch { self.proven } else { self.retain_before }
@@ -148,12 +168,12 @@ impl DiskChecker {
         self.logs.iter().map(|(partition, log)| (*partition, log))
     }
 
-    /// Records the segments released since the last check.
+    /// Records the files released since the last check.
     pub(crate) fn given_up(&mut self, segments: Vec<(u64, GivenUp)>) {
         self.given_up.extend(segments);
     }
 
-    /// Checks the released segments (invariant 10). `epoch` is the current or last epoch of the node's WAL, and `files`
+    /// Checks the released files (invariant 10). `epoch` is the current or last epoch of the node's WAL, and `files`
     /// lists the existing files.
     ///
     /// A segment released by a running WAL is checked at once. A segment removed by an opening may be the leftover of
@@ -171,8 +191,10 @@ impl DiskChecker {
             // The first segments may be shorter than `bytes`.
             let end = bases.iter().copied().filter(|next| *next > base).fold(base + bytes, u64::min);
             match by {
+                GivenUp::Running if base >= platter::SORTED_FROM => self.released_sorted(base)?,
                 GivenUp::Running => self.released(base..end)?,
                 GivenUp::Opening if !opened => self.given_up.push((base, by)),
+                GivenUp::Opening if base >= platter::SORTED_FROM => self.released_sorted(base)?,
                 GivenUp::Opening if bases.contains(&base) => {}
                 GivenUp::Opening => self.released(base..end)?,
             }
@@ -180,22 +202,38 @@ impl DiskChecker {
         Ok(())
     }
 
-    /// Checks that a released segment holds no live entry.
+    /// Checks that each live entry of a released segment is in a settled sorted file.
     fn released(&mut self, held: std::ops::Range<u64>) -> Verdict {
-        let base = held.start;
-        for (partition, log) in &self.logs {
-            let lost = log.live().find(|(_, entry)| held.contains(&entry.batch));
-            ensure(10, lost.is_none(), || {
-                format!(
-                    "node {}: the segment at {base:#x} is given up with entry {} of partition {partition}, which is above the low-water mark {}",
-                    self.node,
-                    lost.map_or(0, |l| l.0),
-                    log.low_water
-                )
-            })?;
+        for (key, _) in self.live().filter(|(_, entry)| held.contains(&entry.batch)) {
+            let is_kept = self.sorted.holding(key).any(SortedFile::is_settled);
+            ensure(10, is_kept, || self.describe_loss(&format!("the segment at {:#x}", held.start), key))?;
         }
         self.places.retain(|place| !held.contains(&place.lsn));
         Ok(())
+    }
+
+    /// Checks that each live entry of a released sorted file is in a batch or in a settled sorted file.
+    fn released_sorted(&mut self, position: u64) -> Verdict {
+        let Some(file) = self.sorted.remove(position) else { return Ok(()) };
+        let batches: BTreeSet<u64> = self.places.iter().map(|place| place.lsn).collect();
+        let mut was_source = false;
+        for (key, _) in self.live().filter(|(key, entry)| file.holds(*key) && !batches.contains(&entry.batch))
+        {
+            let is_kept = self.sorted.holding(key).any(SortedFile::is_settled);
+            ensure(10, is_kept, || self.describe_loss(&file.path, key))?;
+            was_source |= self.sorted.holding(key).all(|other| other.number > file.number);
+        }
+        self.sorted.sorted_again += u64::from(was_source);
+        Ok(())
+    }
+
+    fn describe_loss(&self, file: &str, key @ (partition, index, _): EntryKey) -> String {
+        format!(
+            "node {}: {file} is given up with entry {index} of partition {partition}, whose low-water mark is {}; its copies in {:?} await two checkpoints",
+            self.node,
+            self.log(partition).low_water,
+            Vec::from_iter(self.sorted.holding(key).map(|file| &file.path))
+        )
     }
 
     /// Returns the vote that was ever durable in a generation. 0 stands for a hard state without a vote.
@@ -239,6 +277,9 @@ impl DiskChecker {
                 self.follow_recovery(&record, contents);
                 if record.kind < kind::ENTRIES {
                     contents.durable(self.node, self.log(record.partition).replica.0, &record)?;
+                }
+                if record.kind == kind::CHECKPOINT_END {
+                    self.sorted.checkpoint_ended();
                 }
                 if record.kind == kind::HARD_STATE {
                     self.voted(&record)?;
@@ -375,6 +416,7 @@ impl DiskChecker {
         }
         self.epoch = epoch;
         self.early.clear();
+        self.sorted.opening();
         (self.last, self.expected) = (NONE, lsn);
         self.proven = 0;
         let kept = |w: &&WrittenRecord| w.lsn < prev_epoch_end && !kind::is_derived(w.record.kind);

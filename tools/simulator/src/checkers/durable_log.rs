@@ -22,7 +22,7 @@ pub(crate) struct StoredEntry {
     pub(crate) generation: u64,
     /// The hash of the entry's record.
     pub(crate) hash: u64,
-    /// The LSN of the batch that holds the entry's newest copy.
+    /// The LSN of the batch that holds the entry's newest copy, or held it before a pass sorted the entry.
     pub(crate) batch: u64,
     /// The length of the record, if it was ever durable on this disk.
     pub(crate) bytes: u64,

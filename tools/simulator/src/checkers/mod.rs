@@ -24,6 +24,7 @@ mod ledger;
 mod map;
 mod place;
 mod reread;
+mod sorted;
 mod space;
 mod tasks;
 mod tenures;
@@ -41,6 +42,8 @@ pub(crate) use history::{AwaitedAppend, AwaitedRead};
 use kept::RetentionChecker;
 use leases::LeaderLeaseChecker;
 pub(crate) use map::MapChecker;
+pub(crate) use sorted::{EntryKey, SortedFile};
+pub(crate) use space::Load;
 use space::Sizes;
 use tasks::TaskChecker;
 use tenures::LeaseExpiryChecker;
@@ -320,6 +323,16 @@ impl Checkers {
         self.elections.transfers
     }
 
+    /// Returns the counts of the passes and their files, by their report names.
+    pub(crate) fn sorting(&self) -> [(&'static str, u64); 3] {
+        let sum = |count: fn(&DiskChecker) -> u64| self.disks.values().map(count).sum();
+        [
+            ("sorting: passes", sum(|disk| disk.sorted.passes)),
+            ("sorting: sorted files", sum(|disk| disk.sorted.written)),
+            ("sorting: a sorted file is sorted again", sum(|disk| disk.sorted.sorted_again)),
+        ]
+    }
+
     /// Returns how often a WAL was reopened.
     pub(crate) fn recoveries(&self) -> u64 {
         self.disks.values().map(|disk| disk.openings.saturating_sub(1)).sum()
@@ -430,9 +443,14 @@ impl Checkers {
         self.disks.extend((0..shards).map(|shard| ((id, shard), DiskChecker::new(id))));
     }
 
-    /// Feeds the node's newly durable batches to its disk models. Also called around the start of a process.
+    /// Feeds the node's newly durable batches and sorted files to its disk models. Also called around the start of a process.
     pub(crate) fn read_disk(&mut self, id: u64) -> Verdict {
         for range in self.world.take_durable(id) {
+            if let Some((position, path)) = platter::sorted_or_unfinished(&range.path)
+                && let Some(disk) = self.disks.get_mut(&(id, platter::shard_of(&path)))
+            {
+                disk.sorted.synced(position, path);
+            }
             if platter::segment_base(&range.path).is_none() {
                 continue;
             }
@@ -477,10 +495,13 @@ impl Checkers {
                 }
             }
         }
+        for (_, disk) in self.disks.range_mut((id, 0)..=(id, u32::MAX)) {
+            disk.sorted.read_named(&self.world, id);
+        }
         Ok(())
     }
 
-    /// Invariant 16: after a failed write or sync of a batch, the WAL is reopened or the process ends.
+    /// Invariant 16: after a failed write or sync of a batch or of its directory, the WAL is reopened or the process ends.
     fn failures(&mut self, node: &mut Node) -> Verdict {
         for shard in 0..node.shards {
             let run_id = node.run_id_of(shard);
@@ -656,10 +677,9 @@ impl Checkers {
         self.disks.iter().try_for_each(|(log, disk)| reread::compare(&self.world, *log, disk, lost))
     }
 
-    /// Checks that every WAL takes little more space than the entries that its replicas keep. `more` is an extra
-    /// allowance in segments.
-    pub(crate) fn small(&self, more: u64) -> Result<(), String> {
-        self.disks.iter().try_for_each(|(log, disk)| self.sizes.check(&self.world, *log, disk, more))
+    /// Checks that every WAL takes little more space than the entries that its replicas keep.
+    pub(crate) fn small(&self, load: Load) -> Result<(), String> {
+        self.disks.iter().try_for_each(|(log, disk)| self.sizes.check(&self.world, *log, disk, load))
     }
 
     /// Returns the model of one shard's WAL.

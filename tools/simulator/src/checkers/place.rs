@@ -13,6 +13,8 @@ pub(crate) struct BatchLocation {
     pub(crate) records_end: u64,
     /// The position of the checkpoint of which the batch holds a part.
     pub(crate) checkpoint: Option<u64>,
+    /// The bytes of the checkpoint's chunks in the batch.
+    pub(crate) chunk_bytes: u64,
     /// Whether the batch holds the checkpoint's end.
     pub(crate) checkpoint_end: bool,
     /// Whether the batch holds new entries.
@@ -21,8 +23,6 @@ pub(crate) struct BatchLocation {
     pub(crate) moved: bool,
     /// Whether the batch holds new entries and nothing else whose loss would matter.
     pub(crate) plain: bool,
-    /// The base LSN of the segment whose summary is partly in the batch.
-    pub(crate) summary: Option<u64>,
 }
 
 impl BatchLocation {
@@ -38,11 +38,11 @@ impl BatchLocation {
             footer: batch.footer,
             records_end: batch.records_end,
             checkpoint: of(&[kind::CHECKPOINT_CHUNK, kind::CHECKPOINT_END]).map(|r| r.generation),
+            chunk_bytes: of(&[kind::CHECKPOINT_CHUNK]).map_or(0, |r| r.bytes),
             checkpoint_end: of(&[kind::CHECKPOINT_END]).is_some(),
             entries: entries > copies,
             moved: copies > 0,
             plain: !batch.done && copies == 0 && entries > 0 && batch.records.iter().all(|r| plain(r.kind)),
-            summary: of(&[kind::SUMMARY]).map(|r| r.index),
         }
     }
 }

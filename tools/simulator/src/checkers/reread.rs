@@ -2,12 +2,13 @@
 //! the checkers followed while it was written.
 //!
 //! It is written from `docs/formats` and is simpler than recovery: it takes every whole batch at its stated
-//! place, whatever damage surrounds it.
+//! place, whatever damage surrounds it. An entry that is in no batch must be in a sorted file.
 
 use super::disk::DiskChecker;
 use super::violation::{Verdict, ensure};
-use super::{platter, segment};
+use super::{EntryKey, platter, segment};
 use crate::platter::{Batch, Item, kind};
+use crate::rot;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_sim::World;
 
@@ -45,12 +46,14 @@ pub(crate) fn compare(
             }
         }
     }
+    let sorted = sorted_entries(world, id, shard);
     for (partition, log) in disk.logs().filter(|(_, log)| !log.forgotten) {
         for (index, followed) in log.live().filter(|(index, _)| !lost.contains(&(id, partition, *index))) {
             let found = entries.get(&(partition, index)).copied();
-            ensure(8, found == Some((followed.generation, followed.hash)), || {
+            let is_sorted = sorted.contains(&(partition, index, followed.hash));
+            ensure(8, is_sorted || found == Some((followed.generation, followed.hash)), || {
                 format!(
-                    "node {id} partition {partition}: entry {index} of generation {} became durable; its files hold {found:?}, the log is {} ..= {}",
+                    "node {id} partition {partition}: entry {index} of generation {} became durable; its batches hold {found:?}, the log is {} ..= {}",
                     followed.generation,
                     log.low_water,
                     log.last()
@@ -59,7 +62,8 @@ pub(crate) fn compare(
         }
         let newest = hard_states.get(&partition).copied().unwrap_or(log.hard_state);
         // Segments are released in any order, so the files may be left with an older hard state and a checkpoint.
-        let released = || !disk.places().iter().any(|place| place.lsn == log.promised_in);
+        let released =
+            || !disk.has_batch(log.promised_in) || rot::file(world, (id, shard), log.promised_in).is_none();
         ensure(2, newest == log.hard_state || newest < log.hard_state && released(), || {
             format!(
                 "node {id} partition {partition}: the last hard state of its files is {newest:?}, {:?} became durable",
@@ -68,6 +72,16 @@ pub(crate) fn compare(
         })?;
     }
     Ok(())
+}
+
+/// Returns the entries of all sorted files.
+fn sorted_entries(world: &World, id: u64, shard: u32) -> BTreeSet<EntryKey> {
+    let records = |(path, _): (String, u64)| {
+        let position = platter::sorted_position(&path)?;
+        Some(platter::sorted_records(&world.durable_contents(id, &path)?, position))
+    };
+    let all = platter::files_of(world, id, shard).into_iter().filter_map(records).flatten();
+    all.map(|(_, record)| (record.partition, record.index, record.hash)).collect()
 }
 
 /// Returns the batches of the WAL, in order.

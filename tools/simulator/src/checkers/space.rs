@@ -9,18 +9,31 @@ use crate::profile::Profile;
 use tidelog_sim::World;
 
 /// The segments allowed beyond the kept entries: the active one, the prepared ones, those whose spans are in memory,
-/// and those behind two checkpoints.
-const SEGMENTS: u64 = 13;
+/// and tolerated garbage.
+const SEGMENTS: u64 = 12;
+/// The lengths of a checkpoint allowed for the WAL behind the two that are named.
+const CHECKPOINTS: u64 = 32;
+/// The budgets allowed under load: two of unsorted segments, half a one of output, and half a one of garbage.
+const BUDGETS: u64 = 3;
 /// The slack for retention, which is accurate to an eighth of a reopened log and runs once a second.
 const KEPT_PART: u64 = 4;
 const KEPT_MORE: u64 = 1 << 20;
-/// The maximum overhead of an entry: the pages of a batch of its own, and of the sync marker that proves it.
-const FRAME_BYTES: u64 = 16 << 10;
+
+/// The traffic under which a WAL's size is judged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Load {
+    Paused,
+    /// Appends go on. The WAL may exceed its size by this many segments.
+    Appends {
+        more: u64,
+    },
+}
 
 /// The space limits of a WAL.
 #[derive(Debug)]
 pub(crate) struct Sizes {
     segment_bytes: u64,
+    budget: u64,
     /// The maximum bytes that a replica of the log `default` keeps.
     kept_max: Option<u64>,
     partitions: u64,
@@ -30,25 +43,26 @@ impl Sizes {
     pub(crate) fn new(profile: &Profile) -> Sizes {
         Sizes {
             segment_bytes: profile.segment_bytes(),
+            budget: profile.log_bytes_target,
             kept_max: profile.kept_bytes_max(),
             partitions: profile.partitions,
         }
     }
 
-    /// Checks that a shard's WAL is small enough, with an extra allowance of `more` segments.
+    /// Checks that a shard's WAL is small enough.
     pub(crate) fn check(
         &self,
         world: &World,
         (node, shard): (u64, u32),
         disk: &DiskChecker,
-        more: u64,
+        load: Load,
     ) -> Result<(), String> {
         let directory = format!("/data/node/shard-{shard:04}/");
         let files = world.files(node);
         let used: u64 =
             files.iter().filter(|(path, _)| path.starts_with(&directory)).map(|(_, bytes)| bytes).sum();
         let mut kept = 0;
-        for (partition, log) in disk.logs().filter(|(id, _)| *id != tidelog_types::PartitionId::CORE.get()) {
+        for (partition, log) in disk.logs() {
             let most = self
                 .kept_max
                 .filter(|_| partition < self.partitions)
@@ -59,16 +73,23 @@ impl Sizes {
                 records += **bytes;
                 records <= most
             }) {
-                kept += bytes + FRAME_BYTES;
+                kept += bytes;
             }
         }
-        let most = kept + kept / 4 + (SEGMENTS + more) * self.segment_bytes;
+        let paused = kept + kept / 4 + SEGMENTS * self.segment_bytes + CHECKPOINTS * disk.checkpoint_bytes();
+        let most = match load {
+            Load::Paused => paused,
+            Load::Appends { more } => {
+                self.budget.saturating_mul(BUDGETS).saturating_add(paused + more * self.segment_bytes)
+            }
+        };
         if used <= most {
             return Ok(());
         }
         Err(format!(
-            "node {node} has a WAL of {used} bytes in {} files on its disk; what it keeps is {kept} bytes, so that {most} would do",
-            files.iter().filter(|(path, _)| path.starts_with(&directory)).count()
+            "node {node} has a WAL of {used} bytes in {} files on its disk; what it keeps is {kept} bytes, so that {most} would do ({load:?}, budget {})",
+            files.iter().filter(|(path, _)| path.starts_with(&directory)).count(),
+            self.budget
         ))
     }
 }

@@ -4,7 +4,7 @@
 //! stops. Each has a bound in simulated time.
 
 use super::{Run, SECOND};
-use crate::checkers::{Verdict, Violation, broken, ensure};
+use crate::checkers::{Load, Verdict, Violation, broken, ensure};
 use std::time::Duration;
 
 /// The time limit for a clean stop. Operations in flight drain for a bounded time.
@@ -20,6 +20,8 @@ const SHRINK_MAX_NS: u64 = 60 * SECOND;
 /// The time for which a WAL must then stay small. It may briefly exceed its size by `STAYS_MORE` segments.
 const STAYS_NS: u64 = 5 * SECOND;
 const STAYS_MORE: u64 = 3;
+/// The time limit for a WAL to shrink after the clients have paused. It notices a pause after five seconds.
+const PAUSED_SHRINK_MAX_NS: u64 = 20 * SECOND;
 /// The interval between two checks for remaining damage.
 const HEAL_LOOK_NS: u64 = SECOND / 4;
 
@@ -87,13 +89,20 @@ impl Run {
             let known = self.cluster.damaged();
             let unhealed = self.atlas.unhealed(&self.checkers);
             let can_be_whole = |at: &(u64, u64, u64)| self.cluster.can_be_whole(at.0, at.1, at.2);
-            let (hidden, lost): (Vec<_>, Vec<_>) = unhealed.into_iter().partition(can_be_whole);
+            let (hidden, mut lost): (Vec<_>, Vec<_>) = unhealed.into_iter().partition(can_be_whole);
             let checkpoints = self.atlas.bad_checkpoints(&self.checkers);
-            let as_they_were = self.atlas.not_rewritten(&self.world, &self.checkers);
-            if known.is_empty() && hidden.is_empty() && checkpoints.is_empty() && as_they_were.is_empty() {
+            let headers = self.atlas.bad_headers(&self.world);
+            lost.extend(self.cluster.every_damaged().into_iter().filter(|at| !can_be_whole(at)));
+            // An entry that nobody can repair holds its file.
+            let mut files = self.atlas.bad_files(&self.world, &self.checkers);
+            files.retain(|(shard, _)| lost.iter().all(|(node, ..)| *node != shard.0));
+            if known.is_empty()
+                && hidden.is_empty()
+                && checkpoints.is_empty()
+                && headers.is_empty()
+                && files.is_empty()
+            {
                 self.lost = lost;
-                let known = self.cluster.every_damaged();
-                self.lost.extend(known.into_iter().filter(|at| !can_be_whole(at)));
                 break;
             }
             if self.world.now() >= limit {
@@ -102,7 +111,7 @@ impl Run {
                     18,
                     format!(
                         "(node, partition, damaged entries) {known:?} are known and not repaired; {} entries lie in damaged ranges: {lacking:?}; \
-                         bad checkpoints (node, position) {checkpoints:?} are still named; {as_they_were:?} are not written again",
+                         bad checkpoints (node, position) {checkpoints:?} are still named; the headers {headers:?} and the files {files:?} are not written again",
                         hidden.len()
                     ),
                 );
@@ -116,37 +125,42 @@ impl Run {
         Ok(())
     }
 
-    /// Checks that, under load, each WAL shrinks to little more than the entries that its replicas keep, and stays that
-    /// small (invariant 25).
+    /// Checks that each WAL shrinks to little more than the entries that its replicas keep: under load, where it must stay
+    /// that small, and further when the clients pause (invariant 25).
     pub(super) fn stay_small(&mut self) -> Verdict {
         // A replica may at any moment release all entries that it retained for peers or until a snapshot. The WAL then
         // needs time to shrink again, once for each partition.
-        for _ in 0..self.profile.partitions {
-            if self.stays_small()?.is_ok() {
-                return Ok(());
-            }
+        let mut tries = self.profile.partitions;
+        while let Err(why) = self.stays_small()? {
+            ensure(25, tries > 0, || format!("it was less a moment ago: {why}"))?;
+            tries -= 1;
         }
-        self.stays_small()?.or_else(|why| broken(25, format!("it was less a moment ago: {why}")))
+        self.workload.rest(true);
+        self.shrink(Load::Paused, PAUSED_SHRINK_MAX_NS)?;
+        self.workload.rest(false);
+        Ok(())
     }
 
     /// Waits until the WALs have shrunk. The inner result says whether they stay small.
     fn stays_small(&mut self) -> Result<Result<(), String>, Violation> {
-        let limit = self.world.now() + SHRINK_MAX_NS;
-        loop {
-            match self.checkers.small(0) {
-                Ok(()) => break,
-                Err(why) if self.world.now() >= limit => return broken(25, why).map(Ok),
-                Err(_) => _ = self.until(self.world.now() + HEAL_LOOK_NS, |_| false)?,
-            }
-        }
+        self.shrink(Load::Appends { more: 0 }, SHRINK_MAX_NS)?;
         let limit = self.world.now() + STAYS_NS;
         while self.world.now() < limit {
             self.until(self.world.now() + HEAL_LOOK_NS, |_| false)?;
-            if let Err(why) = self.checkers.small(STAYS_MORE) {
+            if let Err(why) = self.checkers.small(Load::Appends { more: STAYS_MORE }) {
                 return Ok(Err(why));
             }
         }
         Ok(Ok(()))
+    }
+
+    fn shrink(&mut self, load: Load, within_ns: u64) -> Verdict {
+        let limit = self.world.now() + within_ns;
+        while let Err(why) = self.checkers.small(load) {
+            ensure(25, self.world.now() < limit, || why)?;
+            self.until(self.world.now() + HEAL_LOOK_NS, |_| false)?;
+        }
+        Ok(())
     }
 
     /// Describes a damaged entry and its copies on other nodes.
@@ -159,7 +173,9 @@ impl Run {
             .map(|(other, disk)| {
                 let log = disk.log(partition);
                 let same = log.entry(index).map(|e| e.generation) == wanted.map(|e| e.generation);
-                let bad = log.entry(index).is_some_and(|e| self.atlas.is_bad(other, e.batch));
+                let bad = log
+                    .entry(index)
+                    .is_some_and(|e| self.atlas.has_bad_copy((other, disk), (partition, index, e.hash), e));
                 format!("node {other:?}: low-water {}, same {same}, bad {bad}", log.low_water)
             })
             .collect();

@@ -60,6 +60,7 @@ impl Focus {
         profile.draw_failing_core(&mut Random::new(random.clone().bits() ^ 0xC04E));
         profile.draw_states(&mut Random::new(random.clone().bits() ^ 0x57A7));
         profile.draw_tuning(&mut Random::new(random.clone().bits() ^ 0x7E5E));
+        profile.draw_sorting(&mut Random::new(random.clone().bits() ^ 0x5027));
         profile.certificates = Random::new(random.clone().bits() ^ 0x715).below(3) == 0;
         if self == Focus::Logs || random.coin() {
             profile.add_owners();

@@ -7,12 +7,15 @@
 //! The opened WAL is checked before the node's first turn, so that no other node hears of it. Then the node gets its
 //! own disk back. The tools are asked before the opening, as at every start ([`crate::foretold`]).
 //!
+//! Where the [fault atlas](crate::rot) permits, an old file is also lost for good. The node must start, and its peers must
+//! repair it.
+//!
 //! The loss of the newest file is not drawn. A WAL cannot tell it from a power loss before the file had its name, as
 //! long as the next segment has not been prepared (`docs/formats/segment.md`).
 
 use super::Run;
 use super::identity::identity;
-use crate::checkers::{Verdict, broken, ensure};
+use crate::checkers::{Verdict, Violation, broken, ensure};
 use crate::cluster::ProcessExit;
 use crate::faults::InjectedFault;
 use crate::platter;
@@ -44,14 +47,9 @@ impl Segments {
 impl Run {
     /// Ends a node, removes or truncates one of its segments, starts it, checks the result, and restores the disk.
     pub(super) fn take_segment(&mut self, blow: InjectedFault, id: u64) -> Verdict {
-        let settled = identity(self, id).is_some_and(|identity| identity.bootstrapped.is_some());
-        let runs = self.cluster.nodes.get(&id).is_some_and(|node| node.process.is_some());
-        if !settled || !runs || self.impostors.contains_key(&id) {
+        if !self.end_for_loss(id)? {
             return Ok(());
         }
-        let power_lost = self.random.coin();
-        self.end(id, power_lost);
-        self.checkers.read_disk(id)?;
         let own = self.world.disk_image(id);
         let Some(missing) = self.spoil_segment(blow, id) else { return Ok(()) };
         *self.dealt.entry(blow.name()).or_insert(0) += 1;
@@ -70,6 +68,32 @@ impl Run {
         drop(self.world.take_durable(id));
         self.world.put_back(id, &own);
         verdict
+    }
+
+    /// Ends a node, and removes an old segment, a sorted file or a summary for good.
+    pub(super) fn lose_file(&mut self, id: u64) -> Verdict {
+        if self.end_for_loss(id)? {
+            let Run { atlas, world, checkers, random, profile, dealt, .. } = self;
+            let shard = (id, random.below(profile.shards_of(id).into()) as u32);
+            if let Some(name) = atlas.remove_file(world, checkers, random, shard) {
+                for name in [name, InjectedFault::LoseFile.name()] {
+                    *dealt.entry(name).or_insert(0) += 1;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a node if it runs on its own, bootstrapped disk. Returns whether it did.
+    fn end_for_loss(&mut self, id: u64) -> Result<bool, Violation> {
+        let settled = identity(self, id).is_some_and(|identity| identity.bootstrapped.is_some());
+        let runs = self.cluster.nodes.get(&id).is_some_and(|node| node.process.is_some());
+        if !settled || !runs || self.impostors.contains_key(&id) {
+            return Ok(false);
+        }
+        let power_lost = self.random.coin();
+        self.end(id, power_lost);
+        self.checkers.read_disk(id).map(|()| true)
     }
 
     /// Removes or truncates a segment's file. Returns the LSNs that are gone.
@@ -128,7 +152,8 @@ impl Run {
                 ensure(20, index <= marks.last.0, || {
                     format!("{}: it is opened up to {}, and had entry {index}", here(), marks.last)
                 })?;
-                let gone = missing.contains(&entry.batch) && !entry.lost;
+                let is_sorted = disk.sorted.holding((partition, index, entry.hash)).next().is_some();
+                let gone = missing.contains(&entry.batch) && !entry.lost && !is_sorted;
                 wanted |= gone;
                 ensure(
                     8,
