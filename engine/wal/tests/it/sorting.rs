@@ -186,6 +186,32 @@ fn a_power_cut_at_every_operation_of_a_pass_loses_nothing() {
     }
 }
 
+/// A later sync of the directory would hide a missing one, so the files are checked in the turn that uses them.
+#[test]
+fn the_index_points_only_to_durable_files() {
+    let is_durable = |bare: &Bare, file: &String| {
+        bare.world
+            .durable_contents(NODE, file)
+            .is_some_and(|bytes| Some(bytes) == bare.world.read_raw(NODE, file))
+    };
+    let mut bare = before_a_pass(1);
+    assert!(is_durable(&bare, &bare.files(".summary")[0]));
+    begin_pass(&mut bare);
+    bare.until(|bare| bare.stats().sorted_files > 0);
+    assert!(bare.files(".sorted").iter().all(|file| is_durable(&bare, file)));
+}
+
+#[test]
+fn a_sorted_file_stays_until_its_trim_is_durable() {
+    let mut bare = after_a_pass(1);
+    let files = bare.stats().sorted_files;
+    (0..8).for_each(|partition| bare.trim(partition, bare.last(partition) + 1));
+    bare.turn_for(Duration::ZERO);
+    assert_eq!((bare.stats().in_flight, bare.stats().sorted_files), (1, files));
+    bare.rest(1);
+    assert_eq!(bare.files(".sorted").len(), 0);
+}
+
 /// An opening falls back to the older checkpoint, which must not need a source that is gone.
 #[test]
 fn a_source_outlives_both_checkpoints_that_need_it() {
@@ -240,6 +266,24 @@ fn entries_that_are_truncated_or_trimmed_during_a_pass_stay_so() {
             return assert!(turns > 10);
         }
     }
+}
+
+/// The new entries are so old at the switch that they have refs too.
+#[test]
+fn a_long_pass_does_not_switch_entries_that_were_written_again() {
+    let options = Options { log_bytes_target: 40 * SMALL, ..Bare::options(SMALL) };
+    let mut bare = Bare::new(1, options, |_, _| 3000);
+    while bare.stats().sort_read_bytes < 2 * SMALL {
+        bare.write(0..8);
+    }
+    bare.truncate(2, 0);
+    let summaries = bare.stats().summaries;
+    while bare.stats().summaries < summaries + 4 {
+        bare.write([2; 16]);
+    }
+    assert_eq!(bare.stats().sorted_files, 0, "the switch is still to come");
+    end_pass(&mut bare);
+    bare.check();
 }
 
 #[test]
