@@ -538,8 +538,7 @@ fn entries_for_followers_give_way_on_a_small_disk() {
 /// more entries than one message carries.
 #[test]
 fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
-    // Entries are so large that a pass finds no padding to free.
-    let mut stage = ScriptedRun::with(7, |profile| profile.payload_min = 64 << 10);
+    let mut stage = ScriptedRun::with(7, |profile| (profile.payload_min, profile.log_bytes_target) = (16 << 10, 0));
     let leader = stage.leader();
     let full = leader % 3 + 1;
     let long = |stage: &ScriptedRun| stage.replica(full).log().bytes_from(Index(1)) > 8 << 20;
@@ -552,11 +551,15 @@ fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
     let lag = |stage: &ScriptedRun| {
         stage.replica(leader).marks().high_water.0.saturating_sub(stage.replica(full).marks().last.0)
     };
-    assert!(stage.until(120_000, |stage| is_full(stage) && lag(stage) > 30), "it fills up");
-    // The clients rest: the gap stays as it is.
-    stage.run.workload.rest(true);
-    stage.run_for(5_000);
-    assert!(is_full(&stage) && lag(&stage) > 30, "it stays full, and behind");
+    // When the clients rest, the gap stays as it is. At first, a pass may still find padding to free.
+    let stays_full = (0..8).any(|_| {
+        stage.run.workload.rest(false);
+        assert!(stage.until(120_000, |stage| is_full(stage) && lag(stage) > 30), "it fills up");
+        stage.run.workload.rest(true);
+        stage.run_for(5_000);
+        is_full(&stage) && lag(&stage) > 30
+    });
+    assert!(stays_full, "it stays full, and behind");
     let settings = LogSettings { retention_bytes: NonZeroU64::new(64 << 10), ..LogSettings::default() };
     let spec = LogSpec { partitions: 1, replicas: None, settings };
     let map = stage.run.cluster.nodes[&leader].process.as_ref().unwrap().node().shard().partition_map();
