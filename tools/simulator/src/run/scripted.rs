@@ -15,6 +15,7 @@ mod leases;
 mod results;
 mod rolled_back;
 mod shard_heartbeats;
+mod sorting;
 mod states;
 
 const MILLI: u64 = 1_000_000;
@@ -538,7 +539,8 @@ fn entries_for_followers_give_way_on_a_small_disk() {
 /// more entries than one message carries.
 #[test]
 fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
-    let mut stage = ScriptedRun::with(7, |profile| (profile.payload_min, profile.log_bytes_target) = (16 << 10, 0));
+    let mut stage =
+        ScriptedRun::with(7, |profile| (profile.payload_min, profile.log_bytes_target) = (16 << 10, 0));
     let leader = stage.leader();
     let full = leader % 3 + 1;
     let long = |stage: &ScriptedRun| stage.replica(full).log().bytes_from(Index(1)) > 8 << 20;
