@@ -167,7 +167,7 @@ impl WalCore {
         let left = self.active.header.end().0 - self.growing.lsn.0;
         let batch = self.options.batch_bytes_max as u64;
         let own = (2 * checkpoint_bytes).max(self.options.segment_bytes / OWN_PART).max(2 * batch);
-        left >= batch + own && self.segments.ready() >= RESERVED_SEGMENTS
+        left >= batch + own && self.segments.ready() >= self.space.reserve()
     }
 
     #[cold]

@@ -226,7 +226,8 @@ fn the_segment_that_is_written_counts_when_a_little_space_comes_back() {
     for life in 0..4 {
         rig.world.crash(NODE);
         let report = rig.open().unwrap_or_else(|e| panic!("life {life}: {e}"));
-        rig.tick();
+        // The reserve is prepared anew.
+        rig.rest(Duration::from_secs(1));
         // The first epoch is too long to be rewritten. A later one that was rewritten has freed its segment.
         assert!(rig.full || life > 0 && report.rewritten > 10, "life {life}: {report:?}");
         rig.fill(&[2; 20_000], 1000);
