@@ -14,6 +14,7 @@ use crate::format::Boundary;
 use crate::index::refs::Refs;
 use crate::index::seek::Seek;
 use crate::index::span::{CopiedRun, EntryLocation, GenerationRun, LookupSpan, SegmentRef, share};
+use smallvec::SmallVec;
 use std::collections::VecDeque;
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Generation, Index, Lsn, NodeId, Position, RecordHeader, ReplicatedMs, Ticket};
@@ -267,7 +268,9 @@ impl PartitionLog {
         let parts = parts.map(|(count, part)| SegmentRef { bytes: share(rest, count, of), ..part });
         parts.clone().for_each(|part| holds.add_ref(&part, true));
         holds.remove_ref(&old);
-        self.refs.edit().splice(at..=at, parts);
+        let refs = self.refs.edit();
+        refs.remove(at);
+        refs.insert_many(at, parts);
     }
 
     /// Points the copied entries at the sorted file `target`, as far as their refs still point to the source. All others
@@ -423,7 +426,7 @@ impl PartitionLog {
     /// damaged entries stay, because a summary never records an entry as lost.
     pub(crate) fn demote(&mut self, base: Lsn, end: Lsn, holds: &mut impl SegmentRefCounts) {
         let inside = |s: &LookupSpan| base <= s.lsn && s.lsn < end && !s.is_damaged();
-        let (mut refs, mut reached) = (Vec::<SegmentRef>::new(), None);
+        let (mut refs, mut reached) = (SmallVec::<[SegmentRef; 2]>::new(), None);
         for span in self.spans.iter().filter(|s| inside(s)) {
             // A ref that began below the low-water mark would outlive the entries above it, and hold its segment
             // needlessly.

@@ -1,15 +1,19 @@
 //! The refs of one partition. A checkpoint shares them while it is encoded, and a change meanwhile copies them.
 
 use crate::index::span::SegmentRef;
+use smallvec::SmallVec;
 use std::sync::Arc;
+
+/// A short list shares its allocation with its counter.
+pub(crate) type RefList = SmallVec<[SegmentRef; 4]>;
 
 /// A copy-on-write list, ascending by index. An empty one has no allocation.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Refs(Option<Arc<Vec<SegmentRef>>>);
+pub(crate) struct Refs(Option<Arc<RefList>>);
 
 impl Refs {
     /// The list, for a change.
-    pub(crate) fn edit(&mut self) -> &mut Vec<SegmentRef> {
+    pub(crate) fn edit(&mut self) -> &mut RefList {
         Arc::make_mut(self.0.get_or_insert_default())
     }
 
@@ -17,7 +21,7 @@ impl Refs {
     pub(crate) fn insert(&mut self, at: usize, new: SegmentRef) {
         let refs = self.edit();
         if refs.len() == refs.capacity() {
-            refs.reserve_exact(1 + refs.len() / 8);
+            refs.reserve_exact((refs.len() / 8).max(4));
         }
         refs.insert(at, new);
     }
@@ -38,7 +42,7 @@ impl Refs {
 
 impl From<Vec<SegmentRef>> for Refs {
     fn from(refs: Vec<SegmentRef>) -> Refs {
-        Refs((!refs.is_empty()).then(|| Arc::new(refs)))
+        Refs((!refs.is_empty()).then(|| Arc::new(refs.into())))
     }
 }
 
