@@ -22,6 +22,18 @@ fn busy(rig: &mut Rig, seed: u64) {
         if !rig.works() {
             return;
         }
+        for partition in 10..(12 + seed % 7) {
+            for index in 1..=rig.part(partition).entries.len() as u64 {
+                let (header, bytes) = rig.record(partition, index);
+                let _ = rig.wal().append_moved(PartitionId(partition), &bytes, &[header.meta()]);
+                if index == 1 && rig.works() {
+                    rig.drain();
+                }
+                if !rig.works() {
+                    return;
+                }
+            }
+        }
         rig.rest(Duration::from_millis(20 + round));
     }
 }

@@ -427,13 +427,18 @@ impl Rig {
         self.told(Act::Truncate { partition, keep }, result)
     }
 
+    /// An entry of the model, as a record.
+    pub fn record(&mut self, partition: u64, index: u64) -> (RecordHeader, Vec<u8>) {
+        let part = self.part(partition);
+        let (generation, payload) = &part.entries[index as usize - 1];
+        let header = Self::header(part.position(index - 1), partition, *generation, payload);
+        (header, header.with_payload(payload))
+    }
+
     /// Repairs every lost entry, one by one, as a peer would.
     pub fn heal(&mut self) {
         for (partition, index) in std::mem::take(&mut self.lost).into_keys() {
-            let part = self.part(partition).clone();
-            let (generation, payload) = part.entries[index as usize - 1].clone();
-            let header = Self::header(part.position(index - 1), partition, generation, &payload);
-            let bytes = header.with_payload(&payload);
+            let (header, bytes) = self.record(partition, index);
             let ticket = self.ticket(partition);
             let id = PartitionId(partition);
             while self.wal().append_repair(ticket, id, &bytes, &[header.meta()]).is_err() {
