@@ -10,7 +10,7 @@ use super::violation::{Verdict, broken, ensure};
 use crate::log_history::LogHistory;
 use crate::payload::AppendId;
 use crate::platter::{self, Record, kind};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog::Appended;
 use tidelog::internal::request::{Bounds, Page, Records, Start};
@@ -97,6 +97,10 @@ pub(crate) struct Outcomes {
 pub(crate) struct HistoryChecker {
     /// Whether partitions have state machines.
     machines: bool,
+    /// The first of the nodes that run none nevertheless.
+    plain_from: Option<u64>,
+    /// The partitions and generations that such nodes have led. They pack appends until they hear of a state machine.
+    led_plainly: BTreeSet<(u64, u64)>,
     /// The maximum clock drift in parts per million.
     drift_ppm: u64,
     /// The true time.
@@ -114,8 +118,15 @@ pub(crate) struct HistoryChecker {
 }
 
 impl HistoryChecker {
-    pub(crate) fn new(machines: bool, wild_clocks: Option<u64>) -> HistoryChecker {
-        HistoryChecker { machines, drift_ppm: wild_clocks.unwrap_or(DRIFT_PPM), ..HistoryChecker::default() }
+    pub(crate) fn new(machines: bool, plain_from: Option<u64>, wild_clocks: Option<u64>) -> HistoryChecker {
+        let drift_ppm = wild_clocks.unwrap_or(DRIFT_PPM);
+        HistoryChecker { machines, plain_from, drift_ppm, ..HistoryChecker::default() }
+    }
+
+    pub(crate) fn note_leader(&mut self, node: u64, partition: u64, generation: u64) {
+        if self.plain_from.is_some_and(|first| node >= first) {
+            self.led_plainly.insert((partition, generation));
+        }
     }
 
     /// Highest index acknowledged so far.
@@ -168,7 +179,8 @@ impl HistoryChecker {
         })?;
         let (Offsets { start, end }, entry_end) = (done.offsets, entry.map_or(0, |entry| entry.end));
         // Only a plain append of one record may share its entry.
-        let may_share = !self.machines && session.is_none() && expected.is_none() && fence.is_none();
+        let has_machine = self.machines && !self.led_plainly.contains(&(*partition, generation));
+        let may_share = !has_machine && session.is_none() && expected.is_none() && fence.is_none();
         let is_packed = |entry: &CommittedEntry| {
             let piece = start.0.checked_sub(entry.offset).and_then(|at| entry.pieces.get(at as usize));
             let label = piece.and_then(|piece| piece.label).map(|label| (label.ident, label.parts));

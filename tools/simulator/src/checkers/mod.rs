@@ -158,7 +158,7 @@ impl Checkers {
             ),
             leases: LeaderLeaseChecker::default(),
             commits: Commits::new(profile.replication, &profile.nodes),
-            history: HistoryChecker::new(profile.machines, profile.wild_clocks),
+            history: HistoryChecker::new(profile.machines, profile.states.plain_from, profile.wild_clocks),
             kept: RetentionChecker::default(),
             maps: MapChecker::default(),
             holders: HolderChecker::new(profile.wild_clocks.is_some()),
@@ -350,7 +350,9 @@ impl Checkers {
         self.read_disk(id)?;
         let segment_bytes = self.segment_bytes;
         let hosted: Vec<u64> = node.process.iter().flat_map(Process::partitions).collect();
-        let Checkers { catalog, disks, commits, elections, asleep, kept, decided, alone, world, .. } = self;
+        let Checkers {
+            catalog, disks, commits, elections, asleep, kept, decided, alone, world, history, ..
+        } = self;
         if !disks.contains_key(&(id, 0)) {
             return Ok(());
         }
@@ -377,6 +379,9 @@ impl Checkers {
                 };
                 if let Some(replica) = process.replica(PartitionId(partition)) {
                     elections.observe(id, run_id, partition, replica, disk, commits)?;
+                    if replica.is_leader() {
+                        history.note_leader(id, partition, replica.generation().0);
+                    }
                     if alone.is_none() {
                         asleep.observe(world.now(), id, partition, replica)?;
                     }
