@@ -30,7 +30,7 @@ pub enum Shape {
     Trimmed,
     /// 32 partitions keep entries of 16 KiB.
     Batches,
-    /// One writer waits for each record, and the records are kept. Its scale is always [`SCALE_MAX`].
+    /// One writer waits for each record, and the records are kept. It writes three budgets at [`SCALE_MAX`].
     LoneKept,
     /// The same, but the records are trimmed.
     LoneTrimmed,
@@ -132,18 +132,26 @@ impl StorageRun {
             );
             return Err(BenchError::Options(rule));
         }
-        let scale = match shape {
-            Shape::LoneKept | Shape::LoneTrimmed => SCALE_MAX,
-            Shape::Quiet => 4,
-            _ => self.scale,
+        let (scale, budgets) = match shape {
+            Shape::LoneKept | Shape::LoneTrimmed => (SCALE_MAX, 3),
+            Shape::Quiet => (4, 3),
+            _ => (self.scale, self.budgets),
         };
-        let budget = Self::options(PathBuf::new(), scale).log_bytes_target;
+        StorageRun { scale, budgets, ..self.clone() }.count_as_set((name, shape), progress)
+    }
+
+    fn count_as_set(
+        &self,
+        (name, shape): (&str, Shape),
+        progress: &dyn Progress,
+    ) -> Result<Vec<Count>, BenchError> {
+        let budget = Self::options(PathBuf::new(), self.scale).log_bytes_target;
         let kept = match shape {
             Shape::Kept | Shape::Batches | Shape::LoneKept => self.budgets.saturating_add(2),
             _ => 1,
         };
         let place = WorkDir::new(&self.dir, kept.saturating_mul(budget))?;
-        let mut driver = Driver::open(Self::options(place.path().join("wal"), scale))?;
+        let mut driver = Driver::open(Self::options(place.path().join("wal"), self.scale))?;
         progress.stage(name, self.budgets);
         let counts = match shape {
             Shape::Kept => self.kept(&mut driver, progress)?,
@@ -218,7 +226,6 @@ impl StorageRun {
         let mut counts = vec![("kept_background_writes_per_byte", after.background(&before), 1.2)];
         driver.settle()?;
         let (stats, index_bytes) = (driver.wal.stats(), driver.wal.index_bytes());
-        let start_bytes = driver.open_again()?;
         if self.scale == 1 {
             let (partition, last) = (self.partitions / 2, after.entries / self.partitions);
             let young = last * stats.unsorted_bytes / stats.bytes;
@@ -226,6 +233,7 @@ impl StorageRun {
             counts.push(("young_reads_per_byte", driver.replay(partition, last - young * 3 / 4, last)?, 6.0));
             return Ok(counts);
         }
+        let start_bytes = driver.open_again()?;
         // Spans and states do not grow with the data, so they are not multiplied.
         let times = TIB / (after.bytes * self.scale) as f64;
         let turn = stats.checkpoint_turn_bytes as f64;

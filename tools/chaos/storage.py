@@ -3,6 +3,7 @@
 import asyncio
 import glob
 import json
+import re
 import signal
 import subprocess
 
@@ -21,8 +22,8 @@ def percentile(values, share):
     return sorted(values)[int(len(values) * share)] * 1000
 
 
-async def storage(rig, partitions=1000, budget=512, keep=4096, rate=0):
-    """Three nodes with many partitions keep `keep` MiB under steady appends. One is wiped, and a cold reader replays a partition.
+async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
+    """Three nodes with many partitions keep `retention` MiB under steady appends. One is wiped, and a cold reader replays a partition.
 
     `budget` is wal.budget in MiB. Without `rate`, the load is a third of the highest rate.
     """
@@ -36,7 +37,7 @@ async def storage(rig, partitions=1000, budget=512, keep=4096, rate=0):
         require(code == 0, 'the highest rate is not known', err)
         rate = int(json.loads(out.splitlines()[-1])['records_per_s'] / 3)
     say(f'{rate} records of 1 KiB a second')
-    words = tidelog.options(rate=rate, keep=f'{keep}MiB', seconds=36_000)
+    words = tidelog.options(rate=rate, keep=f'{retention}MiB', seconds=36_000)
     load = subprocess.Popen([*map(str, bench), *words], stdout=subprocess.DEVNULL)
 
     async def log_of_the_load():
@@ -55,7 +56,8 @@ async def storage(rig, partitions=1000, budget=512, keep=4096, rate=0):
         return replicas['leaders'] == replicas['all'] > partitions
 
     def elections():
-        return sum(tidelog.ELECTED in line for line in rig.lines())
+        # A leader also reports its role when the members change.
+        return len({re.search(r'partition=.* generation=\d+', line)[0] for line in rig.lines() if tidelog.ELECTED in line})
 
     log = await until('the log of the load', log_of_the_load)
     await until('one node to lead all partitions', leads_all)
@@ -71,7 +73,7 @@ async def storage(rig, partitions=1000, budget=512, keep=4096, rate=0):
         for _ in range(200):
             rig.spawn(probe())
             await asyncio.sleep(0.01)
-        return (await report(first))['metrics']['payload_bytes'] >= (keep + budget) * MIB
+        return (await report(first))['metrics']['payload_bytes'] >= (retention + budget) * MIB
 
     await until('the logs to reach their retention', has_its_data, 3600)
     require(min(map(len, latencies.values())) >= 100, 'appends were not timed with and without a pass')

@@ -7,7 +7,7 @@ use tidelog_types::{
     EntryMeta, Generation, Index, NodeId, Offset, PartitionId, Position, RecordHeader, RecordKind,
     ReplicatedMs, Ticket,
 };
-use tidelog_wal::{Busy, LostEntries, Options, ReadError, ReadId, RecordRun, Replay, Wal, WalEvent};
+use tidelog_wal::{Busy, LostEntries, Options, ReadError, ReadId, RecordRun, Replay, Stats, Wal, WalEvent};
 
 const GENERATION: Generation = Generation(1);
 /// Maximum bytes of one read, as a client's page has.
@@ -127,17 +127,16 @@ impl Driver {
     /// Waits until the WAL has no more work.
     pub(super) fn settle(&mut self) -> Result<(), BenchError> {
         self.turn()?;
-        while self.wal.deadline().is_some() || !self.wal.is_drained() {
+        while self.wal.is_ready() || self.wal.deadline().is_some() || !self.wal.is_drained() {
             self.turn()?;
         }
         Ok(())
     }
 
-    /// Opens the WAL again. Returns the most bytes that an opening of it reads: its checkpoint, the batches up to the
-    /// next one, and a segment in which it looks for the checkpoint.
+    /// Opens the WAL again, as after a crash just before its next checkpoint. Returns the bytes that this reads: the
+    /// checkpoint, the batches behind it, and a segment in which it looks for the checkpoint.
     pub(super) fn open_again(&mut self) -> Result<u64, BenchError> {
         let stats = self.wal.stats();
-        // No checkpoint is due now, so the next one lies as far ahead as it can.
         while self.wal.stats().checkpoint_written_bytes == stats.checkpoint_written_bytes {
             self.append(u64::MAX - 1, self.wal.message_bytes_max() / 2)?;
         }
@@ -150,8 +149,8 @@ impl Driver {
 
     /// Reads the entries `first ..= last`. Returns the bytes from the disk for each byte of their payloads.
     pub(super) fn replay(&mut self, partition: u64, first: u64, last: u64) -> Result<f64, BenchError> {
-        self.settle()?;
-        let (before, mut next, mut payload) = (self.wal.stats().disk_read_bytes, Index(first), 0);
+        let read = |stats: Stats| stats.disk_read_bytes - stats.sort_read_bytes;
+        let (before, mut next, mut payload) = (read(self.wal.stats()), Index(first), 0);
         while next.0 <= last {
             self.wal.read(&mut *self.io, ReadId(0), PartitionId(partition), next, Index(last), READ_BYTES);
             while self.answer.is_none() {
@@ -163,7 +162,7 @@ impl Driver {
                 next = run.last.next();
             }
         }
-        Ok((self.wal.stats().disk_read_bytes - before) as f64 / payload as f64)
+        Ok((read(self.wal.stats()) - before) as f64 / payload as f64)
     }
 
     pub(super) fn close(mut self) {

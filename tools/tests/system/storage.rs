@@ -80,7 +80,7 @@ fn filled_and_freed(system: FileSystem, rounds: u64) {
             _ => drop(retention(None).expect("the setting is taken")),
         }
         let mut next = end.saturating_sub(KEPT);
-        for found in kept.read(..).map(|found| found.expect("every record is readable")) {
+        for found in kept.read(..).into_iter().map(|found| found.expect("every record is readable")) {
             assert!(found.offset.0 == next && found.payload == record(next), "round {round}: offset {next}");
             next += 1;
         }

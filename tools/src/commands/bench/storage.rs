@@ -29,7 +29,7 @@ pub(crate) struct Args {
     /// Number of partitions of the loads kept and trimmed
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     partitions: u64,
-    /// Bytes that each load writes, in budgets
+    /// Bytes that the loads kept, trimmed and batches write, in budgets
     #[arg(long, value_name = "N", default_value_t = 6, value_parser = clap::value_parser!(u64).range(3..=1 << 20))]
     budgets: u64,
     #[command(flatten)]
