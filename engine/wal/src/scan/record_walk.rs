@@ -38,7 +38,10 @@ impl RecordWalk {
         while self.at < self.end {
             let left = usize::try_from(self.end.0 - self.at.0).unwrap_or(usize::MAX);
             if rest.len() < self.needed.min(left) {
-                return if self.at == start { self.stop("the file is cut short".into()) } else { () };
+                if self.at == start {
+                    self.stop("the file is cut short".into());
+                }
+                return;
             }
             let len = match RecordHeader::decode(rest).map(|header| header.record_bytes()) {
                 Ok(len) if len <= left => len,

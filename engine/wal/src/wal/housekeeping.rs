@@ -16,12 +16,11 @@ impl Wal {
         if self.core.failed {
             return;
         }
-        if self.core.growing.is_empty() {
-            if let Some(save) = save
-                && self.checkpoint_is_due()
-            {
-                self.checkpoints.begin(&mut self.core, save);
-            }
+        if self.core.growing.is_empty()
+            && let Some(save) = save
+            && self.checkpoint_is_due()
+        {
+            self.checkpoints.begin(&mut self.core, save);
         }
         self.checkpoints.encode(&self.core);
         if self.core.growing.is_empty() {

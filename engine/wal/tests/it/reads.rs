@@ -137,7 +137,7 @@ fn amplification(readers: u64) -> u64 {
     }
     let mut next = vec![1; readers as usize];
     let mut from_disk = 0;
-    let sweep = Sweep { others: readers as usize - 1, ..Sweep::default() };
+    let sweep = Sweep { others: readers as usize - 1 };
     while next.iter().any(|next| *next <= ENTRIES) {
         let behind = (0..readers).filter(|partition| next[*partition as usize] <= ENTRIES);
         let reads: Vec<u64> = behind

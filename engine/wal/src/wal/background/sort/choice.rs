@@ -139,11 +139,11 @@ impl Situation {
             garbage -= file.garbage();
             before > tolerated / 2
         });
-        self.fit(enough, 0).or_else(|| self.into_spare(&loose))
+        self.fit(enough, 0).or_else(|| self.fill_spare(&loose))
     }
 
     /// A pass that fills a spare, if the `loose` files would fit fewer segments than they take.
-    fn into_spare(&self, loose: &[Candidate]) -> Option<PassPlan> {
+    fn fill_spare(&self, loose: &[Candidate]) -> Option<PassPlan> {
         let (live, taken) =
             loose.iter().fold((0, 0), |sum, (_, file)| (sum.0 + file.live, sum.1 + file.capacity));
         let needed = (live + live / 16).next_multiple_of(self.segment_bytes);

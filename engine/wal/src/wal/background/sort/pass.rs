@@ -33,6 +33,7 @@ const RUNS_MAX: usize = 1 << 19;
 const BACKLOG_MAX: usize = 2;
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "there is one pass, and it is boxed")]
 enum Stage {
     Survey { next: PartitionId, sizes: Vec<(PartitionId, u64)> },
     Copy { output: SortedOutput, loader: Option<SpanLoader>, reader: RecordReader },
