@@ -5,7 +5,7 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 
 /// A short list shares its allocation with its counter.
-pub(crate) type RefList = SmallVec<[SegmentRef; 4]>;
+pub(crate) type RefList = SmallVec<[SegmentRef; 3]>;
 
 /// A copy-on-write list, ascending by index. An empty one has no allocation.
 #[derive(Clone, Debug, Default)]
