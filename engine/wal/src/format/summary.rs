@@ -149,7 +149,8 @@ pub fn encode_summary<'a>(
                 rest = rest.get(taken..).unwrap_or_default();
             }
             if !rest.is_empty() {
-                pieces.push((first_of_piece.take().unwrap_or_default(), std::mem::take(&mut body)));
+                let next = Vec::with_capacity(body.capacity());
+                pieces.push((first_of_piece.take().unwrap_or_default(), std::mem::replace(&mut body, next)));
                 partition_before = 0;
             }
         }
