@@ -268,9 +268,8 @@ impl PartitionLog {
         let parts = parts.map(|(count, part)| SegmentRef { bytes: share(rest, count, of), ..part });
         parts.clone().for_each(|part| holds.add_ref(&part, true));
         holds.remove_ref(&old);
-        let refs = self.refs.edit();
-        refs.remove(at);
-        refs.insert_many(at, parts);
+        self.refs.edit().remove(at);
+        (at..).zip(parts).for_each(|(at, part)| self.refs.insert(at, part));
     }
 
     /// Points the copied entries at the sorted file `target`, as far as their refs still point to the source. All others

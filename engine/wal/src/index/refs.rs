@@ -12,9 +12,14 @@ pub(crate) type RefList = SmallVec<[SegmentRef; 3]>;
 pub(crate) struct Refs(Option<Arc<RefList>>);
 
 impl Refs {
-    /// The list, for a change.
+    /// The list, for a change that does not lengthen it.
     pub(crate) fn edit(&mut self) -> &mut RefList {
-        Arc::make_mut(self.0.get_or_insert_default())
+        let refs = self.0.get_or_insert_default();
+        // A clone would round the capacity up to a power of two.
+        if Arc::strong_count(refs) > 1 {
+            *refs = Arc::new(RefList::from_slice(refs));
+        }
+        Arc::make_mut(refs)
     }
 
     /// Inserts a ref. The list grows by an eighth, because refs are most of a large WAL's memory.
@@ -52,5 +57,26 @@ impl std::ops::Deref for Refs {
     #[inline]
     fn deref(&self) -> &[SegmentRef] {
         self.0.as_ref().map_or(&[], |refs| refs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::Boundary;
+    use tidelog_types::{Index, Lsn};
+
+    #[test]
+    fn a_list_that_checkpoints_share_stays_near_its_length() {
+        let (mut refs, mut shared) = (Refs::default(), Refs::default());
+        for at in 0..600 {
+            if at % 50 == 0 {
+                shared = refs.clone();
+            }
+            let first = Index(at as u64);
+            refs.insert(at, SegmentRef { first, segment: Lsn(0), before: Boundary::UNKNOWN, bytes: 64 });
+        }
+        assert_eq!((shared.len(), refs.len()), (550, 600));
+        assert!(refs.memory_bytes() <= size_of_val(&*refs) * 9 / 8);
     }
 }
