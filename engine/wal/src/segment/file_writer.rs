@@ -135,6 +135,11 @@ impl FileWriter {
         self.files.values().filter_map(|new| new.file)
     }
 
+    /// Whether an operation waits, and none is in flight.
+    pub(crate) fn has_next(&self) -> bool {
+        self.running.is_none() && !self.steps.is_empty()
+    }
+
     /// Returns the next operation, unless one is in flight.
     pub(crate) fn operation(&mut self) -> Option<Op> {
         while self.running.is_none() {

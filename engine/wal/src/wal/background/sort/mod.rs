@@ -25,7 +25,7 @@ use pace::Pace;
 use pass::{Pass, Progress};
 use recount::Recount;
 use source::Need;
-use tidelog_io::{FileId, Io, IoError, IoErrorKind, Output};
+use tidelog_io::{FileId, Io, IoError, IoErrorKind, Op, Output};
 use tidelog_types::{Lsn, Monotonic};
 
 /// Minimum time between two choices for which only live bytes or free space have changed.
@@ -129,15 +129,24 @@ impl Sorter {
             Progress::Needs(_) => Some(now),
             Progress::AwaitsWriter => None,
         };
-        Monotonic::earliest([step, self.pace.holds_until().filter(|_| core.holds_appends)])
+        let write = self.writer.has_next().then(|| self.write_from(core));
+        Monotonic::earliest([step, write, self.pace.holds_until().filter(|_| core.holds_appends)])
     }
 
     fn is_far_behind(core: &WalCore) -> bool {
         core.files.totals().unsorted / 2 > core.options.log_bytes_target
     }
 
+    fn is_urgent(core: &WalCore) -> bool {
+        core.is_tight() || Self::is_far_behind(core)
+    }
+
     fn read_from(&self, core: &WalCore) -> Monotonic {
-        if core.is_tight() || Self::is_far_behind(core) { core.clock.now } else { self.pace.read_from() }
+        if Self::is_urgent(core) { core.clock.now } else { self.pace.read_from() }
+    }
+
+    fn write_from(&self, core: &WalCore) -> Monotonic {
+        if Self::is_urgent(core) { core.clock.now } else { self.pace.write_from() }
     }
 
     /// The situation while appends go on.
@@ -275,8 +284,13 @@ impl Sorter {
 
     fn submit(&mut self, core: &mut WalCore, io: &mut dyn Io) {
         if !core.failed
+            && self.writer.has_next()
+            && core.clock.now >= self.write_from(core)
             && let Some(op) = self.writer.operation()
         {
+            if let Op::Write { data, .. } = &op {
+                self.pace.note_write(data.iter().map(Bytes::len).sum(), core.clock.now);
+            }
             core.submit(io, PendingOp::WriteSorted, op);
         }
     }

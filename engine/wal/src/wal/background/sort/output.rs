@@ -3,6 +3,8 @@
 //! The partitions are divided, by id, into *ranges* that fit one file each. Small partitions have ranges of their own,
 //! whose files are *thin*. A range collects records in a buffer. A full buffer is appended to the range's file, ordered by
 //! partition. A full file gets its summary, and the range continues in a new one.
+//!
+//! Equal partitions would fill all buffers at the same moment. So the first buffer of each range has another length.
 
 use super::source::LiveRecord;
 use crate::format::{Boundary, SummarySpan};
@@ -68,6 +70,8 @@ impl Run {
 struct PartitionRange {
     is_thin: bool,
     buffer: Vec<u8>,
+    /// The bytes by which the first buffer is shorter than the others.
+    head_start: usize,
     buffered: Vec<Run>,
     /// The file's position, once it exists, and its runs and their bytes.
     base: Option<Lsn>,
@@ -141,6 +145,8 @@ impl SortedOutput {
         }
         let each = (segment_bytes / 2).min(BUFFERS_BYTES_MAX) / ranges.len().max(1) as u64;
         let buffer_bytes = each.clamp(*BUFFER_BYTES.start(), *BUFFER_BYTES.end()) as usize;
+        let step = buffer_bytes / ranges.len().max(1);
+        ranges.iter_mut().enumerate().for_each(|(at, range)| range.head_start = at * step);
         let (backlog, files) = (None, Vec::new());
         SortedOutput {
             range_of,
@@ -175,9 +181,10 @@ impl SortedOutput {
         let at = usize::from(*self.range_of.get(&header.partition).expect("no ref to a source is new"));
         let range = &mut self.ranges[at];
         let overflows = range.planned(bytes.len()) > self.file_bytes;
-        let is_buffer_full =
-            range.buffer.len() + bytes.len() > self.buffer_bytes || range.buffered.len() == BUFFER_RUNS_MAX;
+        let is_buffer_full = range.head_start + range.buffer.len() + bytes.len() > self.buffer_bytes
+            || range.buffered.len() == BUFFER_RUNS_MAX;
         if !range.buffer.is_empty() && (overflows || is_buffer_full) {
+            range.head_start = 0;
             self.backlog = Some((at, Backlog::Buffer(0)));
         } else if overflows && range.base.is_some() {
             self.backlog = Some((at, Backlog::File { is_full: true }));

@@ -2,6 +2,9 @@
 //!
 //! A pass reads twice as fast as the WAL writes, and at least [`RATE_MIN`]. It is not limited while appends pause, or
 //! while it is urgent. Above twice the budget the same ratio limits the appends, as long as the pass advances.
+//!
+//! A pass writes a whole buffer between two reads, and a batch's flush waits for all that the device has taken before. So
+//! writes have an account of their own, at twice the rates of the reads.
 
 use core::time::Duration;
 use tidelog_types::Monotonic;
@@ -22,14 +25,42 @@ const PAUSED_AFTER: Duration = Duration::from_secs(5);
 /// A pass that has read nothing for this long holds no append back.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
-/// The account of reads against traffic.
+/// The account of one kind of operation against the traffic. It runs at `FACTOR` times the rates of reads.
+#[derive(Debug)]
+struct Account<const FACTOR: u32> {
+    /// The bytes that the pass owes the traffic, or has done in advance if it is negative.
+    owed: i64,
+    /// The time at which the last operation began, and from which the next may begin at the least rate.
+    last_at: Monotonic,
+    next_at: Monotonic,
+}
+
+impl<const FACTOR: u32> Account<FACTOR> {
+    const fn new(now: Monotonic) -> Self {
+        Account { owed: 0, last_at: now, next_at: now }
+    }
+
+    #[inline]
+    fn earn(&mut self, traffic_bytes: u64, most: i64) {
+        self.owed = most.min(self.owed + i64::from(FACTOR) * TIMES * traffic_bytes.cast_signed());
+    }
+
+    fn spend(&mut self, bytes: usize, now: Monotonic) {
+        self.owed = (self.owed - bytes as i64).max(-(bytes as i64));
+        let time = Duration::from_nanos(bytes as u64 * 1_000_000_000 / RATE_MIN) / FACTOR;
+        (self.last_at, self.next_at) = (now, now.after(time));
+    }
+
+    fn free_from(&self, traffic_at: Monotonic) -> Monotonic {
+        if self.owed >= 0 { self.last_at } else { self.next_at.min(traffic_at.after(IDLE_AFTER)) }
+    }
+}
+
+/// The reads and the writes of a pass, against the traffic.
 #[derive(Debug)]
 pub(super) struct Pace {
-    /// The bytes that the pass owes the traffic, or has read in advance if it is negative.
-    owed: i64,
-    /// The time at which the last read began, and from which the next may begin at the least rate.
-    read_at: Monotonic,
-    next_at: Monotonic,
+    reads: Account<1>,
+    writes: Account<2>,
     /// The time and the length of the last batch of traffic.
     traffic_at: Monotonic,
     traffic_bytes: usize,
@@ -37,30 +68,38 @@ pub(super) struct Pace {
 
 impl Pace {
     pub(super) const fn new(now: Monotonic) -> Pace {
-        Pace { owed: 0, read_at: now, next_at: now, traffic_at: now, traffic_bytes: 0 }
+        Pace { reads: Account::new(now), writes: Account::new(now), traffic_at: now, traffic_bytes: 0 }
     }
 
-    /// Counts a batch that somebody waits for.
+    /// Counts a batch that somebody waits for. Writes save nothing up beyond the share of one batch.
     #[inline]
     pub(super) fn note_traffic(&mut self, bytes: u64, now: Monotonic) {
-        self.owed = LEAD_MAX.min(self.owed + TIMES * bytes.cast_signed());
+        self.reads.earn(bytes, LEAD_MAX);
+        self.writes.earn(bytes, 2 * TIMES * bytes.cast_signed());
         (self.traffic_at, self.traffic_bytes) = (now, bytes as usize); // a batch
     }
 
     /// Begins a pass, which owes nothing for earlier traffic.
     pub(super) const fn begin(&mut self) {
-        self.owed = 0;
+        self.reads.owed = 0;
     }
 
     pub(super) fn note_read(&mut self, bytes: usize, now: Monotonic) {
-        self.owed = (self.owed - bytes as i64).max(-(bytes as i64));
-        (self.read_at, self.next_at) =
-            (now, now.after(Duration::from_nanos(bytes as u64 * 1_000_000_000 / RATE_MIN)));
+        self.reads.spend(bytes, now);
+    }
+
+    pub(super) fn note_write(&mut self, bytes: usize, now: Monotonic) {
+        self.writes.spend(bytes, now);
     }
 
     /// The time from which a pass that is not urgent may read.
     pub(super) fn read_from(&self) -> Monotonic {
-        if self.owed >= 0 { self.read_at } else { self.next_at.min(self.traffic_at.after(IDLE_AFTER)) }
+        self.reads.free_from(self.traffic_at)
+    }
+
+    /// The time from which a pass that is not urgent may write.
+    pub(super) fn write_from(&self) -> Monotonic {
+        self.writes.free_from(self.traffic_at)
     }
 
     /// The bytes of work for one turn.
@@ -75,7 +114,7 @@ impl Pace {
 
     /// The time until which appends wait for a pass that is far behind, unless it reads earlier.
     pub(super) fn holds_until(&self) -> Option<Monotonic> {
-        (self.owed >= LEAD_MAX / 2).then(|| self.read_at.after(STALLED_AFTER))
+        (self.reads.owed >= LEAD_MAX / 2).then(|| self.reads.last_at.after(STALLED_AFTER))
     }
 }
 
@@ -94,6 +133,16 @@ mod tests {
         assert_eq!(pace.read_from(), Monotonic(62_500_000));
         pace.note_traffic(MIB as u64 / 4, Monotonic(2));
         assert_eq!((pace.read_from(), pace.turn_bytes()), (Monotonic(0), MIB / 2));
+    }
+
+    #[test]
+    fn a_pass_writes_four_times_the_traffic_and_saves_nothing_up() {
+        let mut pace = Pace::new(Monotonic(0));
+        (0..99).for_each(|_| pace.note_traffic(MIB as u64 / 8, Monotonic(0)));
+        pace.note_write(MIB, Monotonic(0));
+        assert_eq!(pace.write_from(), Monotonic(31_250_000));
+        pace.note_traffic(MIB as u64 / 8, Monotonic(1));
+        assert_eq!(pace.write_from(), Monotonic(0));
     }
 
     #[test]
