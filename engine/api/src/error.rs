@@ -57,7 +57,7 @@ pub enum Error {
     /// The cluster has accepted the change or the deletion of a log, and completes it by itself. Some partitions have
     /// not committed it yet.
     #[error(
-        "the change of log {name:?} is accepted, but {pending} of its partitions have not committed it yet: {partitions:?}. They do so as soon as they have a leader; check them with `tidelog status`"
+        "the change of log {name:?} is accepted, but {pending} of its partitions have not committed it yet: {partitions:?}. They do so as soon as they have a leader; check them with `tidelog status`. A forced deletion does not wait for them"
     )]
     Incomplete {
         /// The log.

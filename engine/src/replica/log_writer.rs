@@ -81,8 +81,8 @@ impl LogWriter {
     }
 
     /// How many of the entries, and how many record bytes, may be written now. See [`fitting`].
-    pub(super) fn room_for(&self, metas: &[EntryMeta], wal: &Wal) -> (usize, usize) {
-        if self.is_blocked() { (0, 0) } else { fitting(metas, wal.room()) }
+    pub(super) fn room_for(&self, metas: &[EntryMeta], room: usize) -> (usize, usize) {
+        if self.is_blocked() { (0, 0) } else { fitting(metas, room) }
     }
 
     /// Hands a step to the WAL, or keeps it until there is room.

@@ -118,6 +118,10 @@ impl PartitionReplica {
         let came = Entries { metas, changes, base: base.as_deref() };
         let is_done = match &*body {
             _ if !sound => true,
+            // A damaged core would never apply the deletion that frees a full disk. Other repairs would use up the reserve.
+            PeerBody::Repair(repair) if self.id == PartitionId::CORE => {
+                self.on_repair(cx, from, repair, records, came)
+            }
             _ if cx.wal.is_full() && !metas.is_empty() => {
                 self.step_on_a_full_disk(cx, from, body, records.clone(), came);
                 true
@@ -140,7 +144,7 @@ impl PartitionReplica {
         came: Entries<'_>,
     ) -> bool {
         let metas = came.metas;
-        let (fits, bytes) = self.writer.room_for(metas, cx.wal);
+        let (fits, bytes) = self.writer.room_for(metas, cx.wal.room());
         if fits == metas.len() {
             let PeerBody::Raft(message) = body else { return true };
             self.replica.step(cx.clock, from, message.clone(), came, &mut cx.scratch.effects);
@@ -390,9 +394,9 @@ impl PartitionReplica {
                     return true;
                 }
                 // Entries that do not fit are requested again.
-                let (fits, bytes) = self.writer.room_for(came.metas, cx.wal);
+                let (fits, bytes) = self.writer.room_for(came.metas, cx.wal.room_to_log_start());
                 let Some(metas) = came.metas.get(..fits).filter(|part| !part.is_empty()) else {
-                    return false;
+                    return cx.wal.is_full();
                 };
                 repairer.take_entries(RepairContext::of(replica, cx), from, first, Entries { metas, ..came });
                 self.settle(cx, AppendSource::Message { records: &records.slice(..bytes), metas });
