@@ -45,7 +45,7 @@ pub trait Backend: core::fmt::Debug + Send + Sync {
     /// Whether a replica in this process serves the partition's reads.
     fn reads_locally(&self) -> bool;
 
-    /// The cluster's tag, once it is known. The call may wait for the client's thread.
+    /// The cluster's tag, once it is known.
     fn cluster_tag(&self) -> Option<u32>;
 
     /// The source of time and of random numbers.

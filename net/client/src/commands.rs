@@ -20,7 +20,6 @@ pub(crate) enum WorkerCommand {
     Close,
     Nodes(Sender<BTreeMap<NodeId, Address>>),
     Routing(Sender<Routing>),
-    Cluster(Sender<Option<u32>>),
 }
 
 /// The queued commands, or `None` once the worker has ended.
@@ -72,9 +71,9 @@ mod tests {
     #[test]
     fn nobody_waits_for_a_worker_that_has_ended() {
         let (commands, (reply, answer)) = (Commands::new(), bounded(1));
-        commands.push(WorkerCommand::Cluster(reply.clone()));
+        commands.push(WorkerCommand::Routing(reply.clone()));
         commands.end();
-        commands.push(WorkerCommand::Cluster(reply));
+        commands.push(WorkerCommand::Routing(reply));
         assert_eq!(answer.try_recv(), Err(TryRecvError::Disconnected));
     }
 }

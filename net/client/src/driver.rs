@@ -2,7 +2,7 @@
 
 use crate::commands::Commands;
 use crate::leases::{LeaseRenewer, PendingRenewal};
-use crate::worker::Worker;
+use crate::worker::{Worker, WorkerHandle};
 use crate::{Client, ClientOptions};
 use core::task::{Context, Waker};
 use std::sync::Arc;
@@ -29,11 +29,18 @@ impl Driver {
     pub fn new(mut io: Box<dyn Io>, options: ClientOptions) -> Driver {
         let clock = Clock::driven(io.clock().now, io.random());
         let inbox = Arc::new(Commands::new());
-        let client = Client::new(Arc::clone(&inbox), (io.waker(), io.waker()), None, clock.clone(), &options);
+        let handle = WorkerHandle {
+            commands: Arc::clone(&inbox),
+            waker: io.waker(),
+            sender: io.waker(),
+            thread: None,
+        };
+        let client = Client::new(vec![handle], Arc::default(), clock.clone(), &options);
+        let worker = Worker::new(options, inbox, Arc::clone(&client.shared.cluster));
         // With a keeper already set, the client starts no keeper thread.
         let keeper = Arc::new(LeaseRenewer::new(clock));
         *client.keeper() = Arc::downgrade(&keeper);
-        Driver { io, worker: Worker::new(options, inbox), client, keeper, said: Vec::new(), next_turn: None }
+        Driver { io, worker, client, keeper, said: Vec::new(), next_turn: None }
     }
 
     /// Returns the client's handle.
@@ -60,7 +67,6 @@ impl Driver {
         self.set_time(now);
         self.worker.send(self.io.as_mut());
         self.worker.wake();
-        self.worker.publish(&self.client.shared);
         self.keeper.poll_answers(&mut self.said, &mut Context::from_waker(Waker::noop()));
         let keep_after = self.keeper.turn(&self.client.consistent_core(), &mut self.said);
         let due = [

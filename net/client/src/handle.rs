@@ -9,17 +9,23 @@ use crate::consistent_core::ConsistentCore;
 use crate::leases::LeaseRenewer;
 use crate::route::ABANDONED_ALL_MAX;
 use crate::turns::SharedTurns;
-use crate::worker::{ClientShared, Worker};
-use crate::{ClientOptions, ClientRequest, Cluster, Error, Partition, Pending, RequestQueue, Target};
+use crate::worker::{ClientShared, Worker, WorkerHandle};
+use crate::{
+    ClientOptions, ClientRequest, Cluster, Error, Partition, Pending, RequestQueue, Routing, Target,
+};
 use core::time::Duration;
 use crossbeam_channel::bounded;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::thread::JoinHandle;
+use std::sync::{Arc, MutexGuard, OnceLock, PoisonError, Weak};
 use tidelog_api::backend::{Clock, Turns, Via, send};
 use tidelog_io::{BackEnd, BackEndError, BlockingIo, IoOptions, Waker, open_back_end};
 use tidelog_protocol::{InvalidReason, NodeStatus, Reply, RequestError};
 use tidelog_types::{Address, NodeId, PartitionId, filled};
+
+/// The most threads of a client.
+const THREADS_MAX: usize = 256;
+/// The connections for which a thread on a ring has room in any case.
+const RING_CONNECTIONS: usize = 1024;
 
 /// Returns the cluster that has nodes at these addresses, each as `host:port`. One is enough: the nodes name each
 /// other. The client connects on the first request. [`Client::connect`] takes more options.
@@ -99,49 +105,20 @@ impl Client {
     /// # Errors
     /// If the back-end cannot be opened.
     pub fn connect_over(back_end: BackEnd, options: ClientOptions) -> Result<Client, BackEndError> {
-        let abandoned = u32::try_from(ABANDONED_ALL_MAX).unwrap_or(u32::MAX);
-        let connections = options.connections_per_node.saturating_mul(8).saturating_add(64 + abandoned);
-        let io_options = filled!(IoOptions {
-            connections_max: u16::try_from(connections).unwrap_or(u16::MAX),
-            ..IoOptions::small()
-        });
-        let own = options.clone();
-        let commands = Arc::new(Commands::new());
-        let inbox = Arc::clone(&commands);
-        let (opened, ready) = bounded(1);
-        let system = |what, message: String| BackEndError::System { what, message };
-        let thread = std::thread::Builder::new()
-            .name("tidelog-client".into())
-            .spawn(move || {
-                let started = |wakers| drop(opened.send(Ok(wakers)));
-                if let Err(error) = run_thread(back_end, &io_options, Worker::new(own, inbox), started) {
-                    drop(opened.send(Err(error)));
-                }
-            })
-            .map_err(|e| system("starting the client's thread", e.to_string()))?;
-        let wakers =
-            ready.recv().unwrap_or_else(|e| Err(system("starting the client's thread", e.to_string())))?;
-        Ok(Client::new(commands, wakers, Some(thread), Clock::default(), &options))
+        let cluster = Arc::default();
+        let start = |_| start_worker(back_end, options.clone(), Arc::clone(&cluster));
+        let workers = (0..options.threads.clamp(1, THREADS_MAX)).map(start).collect::<Result<_, _>>()?;
+        Ok(Client::new(workers, cluster, Clock::default(), &options))
     }
 
     pub(crate) fn new(
-        commands: Arc<Commands>,
-        (waker, sender): (Waker, Waker),
-        thread: Option<JoinHandle<()>>,
+        workers: Vec<WorkerHandle>,
+        cluster: Arc<OnceLock<u32>>,
         clock: Clock,
         options: &ClientOptions,
     ) -> Client {
-        let (cluster, keeper) = (OnceLock::new(), Mutex::default());
-        let shared = Arc::new(ClientShared {
-            commands,
-            waker,
-            sender,
-            cluster,
-            thread,
-            keeper,
-            clock,
-            open_logs: Default::default(),
-        });
+        let (keeper, open_logs) = Default::default();
+        let shared = Arc::new(ClientShared { workers, cluster, keeper, clock, open_logs });
         Client {
             shared,
             contacts: options.addresses[..].into(),
@@ -157,7 +134,8 @@ impl Client {
     }
 
     /// Returns a handle whose requests have another time-out.
-    pub(crate) fn with_timeout(&self, timeout: Duration) -> Client {
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Client {
         Client { timeout, ..self.clone() }
     }
 
@@ -226,13 +204,17 @@ impl Client {
     }
 
     /// Returns the routing statistics so far.
-    pub fn routing(&self) -> crate::Routing {
-        self.shared.ask(WorkerCommand::Routing).unwrap_or_default()
+    pub fn routing(&self) -> Routing {
+        let add = |all: Routing, one: Routing| Routing {
+            map_version: all.map_version.max(one.map_version),
+            redirects: all.redirects + one.redirects,
+        };
+        self.shared.ask(WorkerCommand::Routing).into_iter().fold(Routing::default(), add)
     }
 
     /// The nodes of the cluster and their addresses, as far as the client has learned them.
     pub fn nodes(&self) -> BTreeMap<NodeId, Address> {
-        self.shared.ask(WorkerCommand::Nodes).unwrap_or_default()
+        self.shared.ask(WorkerCommand::Nodes).into_iter().flatten().collect()
     }
 
     /// The consistent core of the cluster: its nodes, and where its partitions are.
@@ -253,7 +235,37 @@ impl Client {
     }
 }
 
-/// Runs the client's thread. `started` gets [`ClientShared::waker`] and [`ClientShared::sender`].
+/// Starts one of the client's threads.
+fn start_worker(
+    back_end: BackEnd,
+    options: ClientOptions,
+    cluster: Arc<OnceLock<u32>>,
+) -> Result<WorkerHandle, BackEndError> {
+    // The table of the blocking back-end grows on demand, but a ring is allocated whole.
+    let on_ring = RING_CONNECTIONS.max(options.connections_per_node as usize * 8) + ABANDONED_ALL_MAX;
+    let connections_max =
+        u16::try_from(on_ring).ok().filter(|_| back_end != BackEnd::Blocking).unwrap_or(u16::MAX);
+    let io_options = filled!(IoOptions { connections_max, ..IoOptions::small() });
+    let commands = Arc::new(Commands::new());
+    let inbox = Arc::clone(&commands);
+    let (opened, ready) = bounded(1);
+    let failed = |message: String| BackEndError::System { what: "starting the client's thread", message };
+    let thread = std::thread::Builder::new()
+        .name("tidelog-client".into())
+        .spawn(move || {
+            let started = |wakers| drop(opened.send(Ok(wakers)));
+            if let Err(error) =
+                run_thread(back_end, &io_options, Worker::new(options, inbox, cluster), started)
+            {
+                drop(opened.send(Err(error)));
+            }
+        })
+        .map_err(|e| failed(e.to_string()))?;
+    let (waker, sender) = ready.recv().unwrap_or_else(|e| Err(failed(e.to_string())))?;
+    Ok(WorkerHandle { commands, waker, sender, thread: Some(thread) })
+}
+
+/// Runs the client's thread. `started` gets [`WorkerHandle::waker`] and [`WorkerHandle::sender`].
 fn run_thread(
     back_end: BackEnd,
     options: &IoOptions,

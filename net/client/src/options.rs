@@ -29,6 +29,9 @@ pub struct ClientOptions {
     /// Connections to each node in use. The lanes of requests are spread over them. Tails and watches use the same
     /// number of additional connections.
     pub connections_per_node: u32,
+    /// The threads that send and receive, 1 to 256. A partition's id modulo this number selects its thread, so the
+    /// appends to a partition stay in order. Each thread connects on demand, and has the limits below to itself.
+    pub threads: usize,
     /// The default time-out of a request, including retries.
     pub timeout: Duration,
     /// The most requests in flight. The long polls of tails and watches have a separate limit of the same size.
@@ -65,6 +68,7 @@ impl ClientOptions {
             addresses,
             cluster: String::new(),
             connections_per_node: 1,
+            threads: 1,
             timeout: Duration::from_secs(5),
             in_flight_max: 16 << 10,
             in_flight_bytes_max: 64 << 20,
@@ -101,6 +105,12 @@ impl ClientOptions {
     #[must_use]
     pub fn connections_per_node(self, connections_per_node: u32) -> ClientOptions {
         ClientOptions { connections_per_node, ..self }
+    }
+
+    /// The threads that send and receive. More than one help only a load on several partitions.
+    #[must_use]
+    pub fn threads(self, threads: usize) -> ClientOptions {
+        ClientOptions { threads, ..self }
     }
 
     /// Sets the default time-out of a request.

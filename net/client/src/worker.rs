@@ -17,22 +17,29 @@ use tidelog_types::{Monotonic, PartitionId};
 /// The shortest interval between two scans for dropped long polls, unless their limit is reached.
 const CANCEL_EVERY: Duration = Duration::from_millis(100);
 
-/// State that all handles share. After the last handle is dropped, the thread ends once all requests in flight are
+/// State that all handles share. After the last handle is dropped, each thread ends once all its requests in flight are
 /// done, except long polls and reads that nobody waits for.
 #[derive(Debug)]
 pub(crate) struct ClientShared {
+    /// At least one.
+    pub(crate) workers: Vec<WorkerHandle>,
+    /// The tag of the first cluster that any worker has met.
+    pub(crate) cluster: Arc<OnceLock<u32>>,
+    /// Keeps the leases, if there are any.
+    pub(crate) keeper: Mutex<Weak<LeaseRenewer>>,
+    pub(crate) clock: Clock,
+    pub(crate) open_logs: OpenLogs,
+}
+
+/// The way to one [`Worker`]. Its drop tells the worker to end.
+#[derive(Debug)]
+pub(crate) struct WorkerHandle {
     pub(crate) commands: Arc<Commands>,
     /// Causes a turn on another thread.
     pub(crate) waker: Waker,
     /// Causes a turn for new requests, perhaps on the calling thread.
     pub(crate) sender: Waker,
-    /// The cluster's tag, cached on first use.
-    pub(crate) cluster: OnceLock<u32>,
     pub(crate) thread: Option<JoinHandle<()>>,
-    /// Keeps the leases, if there are any.
-    pub(crate) keeper: Mutex<Weak<LeaseRenewer>>,
-    pub(crate) clock: Clock,
-    pub(crate) open_logs: OpenLogs,
 }
 
 /// A name that no other program has.
@@ -41,45 +48,55 @@ pub(crate) fn random_name(clock: &Clock) -> String {
     format!("h{:032x}", clock.unique())
 }
 
-impl ClientShared {
+impl WorkerHandle {
     fn send(&self, command: WorkerCommand) {
         self.commands.push(command);
         self.waker.wake();
     }
+}
 
-    /// Asks the client's thread and blocks until it answers. None if there is no such thread, or if this is it.
-    pub(crate) fn ask<T>(&self, command: fn(Sender<T>) -> WorkerCommand) -> Option<T> {
-        self.thread.as_ref().filter(|thread| !is_current(thread))?;
-        let (reply, answer) = bounded(1);
-        self.send(command(reply));
-        answer.recv().ok()
+impl Drop for WorkerHandle {
+    fn drop(&mut self) {
+        self.send(WorkerCommand::Close);
+    }
+}
+
+impl ClientShared {
+    #[inline]
+    fn worker_of(&self, partition: impl FnOnce() -> Option<PartitionId>) -> &WorkerHandle {
+        match &self.workers[..] {
+            [only] => only,
+            all => &all[partition().map_or(0, |id| id.0 % all.len() as u64) as usize],
+        }
+    }
+
+    /// Whether the caller is one of the client's threads. Two of them could wait for each other.
+    fn is_own_thread(&self) -> bool {
+        let mut threads = self.workers.iter().flat_map(|worker| &worker.thread);
+        threads.any(|thread| thread.thread().id() == std::thread::current().id())
+    }
+
+    /// Asks each of the client's threads, and blocks until they answer. One of these threads gets no answers.
+    pub(crate) fn ask<T>(&self, command: fn(Sender<T>) -> WorkerCommand) -> Vec<T> {
+        let (reply, answers) = bounded(self.workers.len());
+        if !self.is_own_thread() {
+            let running = self.workers.iter().filter(|worker| worker.thread.is_some());
+            running.for_each(|worker| worker.send(command(reply.clone())));
+        }
+        drop(reply);
+        answers.iter().collect()
     }
 
     pub(crate) fn random_name(&self) -> String {
         random_name(&self.clock)
     }
 
-    /// Tells the thread to end when its requests are done.
-    fn close(&mut self) {
-        self.send(WorkerCommand::Close);
-    }
-
-    /// Waits for the requests in flight, and for the end of the thread.
+    /// Waits for the requests in flight, and for the end of the threads.
     pub(crate) fn join(&mut self) {
-        self.close();
-        if let Some(thread) = self.thread.take().filter(|thread| !is_current(thread)) {
-            drop(thread.join());
+        self.workers.iter().for_each(|worker| worker.send(WorkerCommand::Close));
+        if !self.is_own_thread() {
+            self.workers.iter_mut().filter_map(|worker| worker.thread.take()).for_each(|it| drop(it.join()));
         }
-    }
-}
-
-fn is_current(thread: &JoinHandle<()>) -> bool {
-    thread.thread().id() == std::thread::current().id()
-}
-
-impl Drop for ClientShared {
-    fn drop(&mut self) {
-        self.close();
     }
 }
 
@@ -89,12 +106,13 @@ impl Backend for ClientShared {
     }
 
     fn submit(&self, request: Request, via: &Via, responder: Responder) -> Option<&Waker> {
-        self.commands.push(WorkerCommand::Request(ClientRequest::via(request, via), responder));
-        Some(&self.sender)
+        let worker = self.worker_of(|| request.partition());
+        worker.commands.push(WorkerCommand::Request(ClientRequest::via(request, via), responder));
+        Some(&worker.sender)
     }
 
-    fn note_dropped(&self, _: PartitionId) {
-        self.send(WorkerCommand::Dropped);
+    fn note_dropped(&self, partition: PartitionId) {
+        self.worker_of(|| Some(partition)).send(WorkerCommand::Dropped);
     }
 
     fn reads_locally(&self) -> bool {
@@ -102,9 +120,7 @@ impl Backend for ClientShared {
     }
 
     fn cluster_tag(&self) -> Option<u32> {
-        let asked =
-            || self.ask(WorkerCommand::Cluster).flatten().map(|tag| *self.cluster.get_or_init(|| tag));
-        self.cluster.get().copied().or_else(asked)
+        self.cluster.get().copied()
     }
 
     fn open_logs(&self) -> &OpenLogs {
@@ -136,6 +152,8 @@ impl ResultSink {
 pub(crate) struct Worker {
     core: ClientCore,
     inbox: Arc<Commands>,
+    /// See [`ClientShared::cluster`].
+    cluster: Arc<OnceLock<u32>>,
     /// An empty buffer for the commands of a turn.
     taken: Vec<WorkerCommand>,
     sinks: Slab<ResultSink>,
@@ -152,10 +170,11 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub(crate) fn new(options: ClientOptions, inbox: Arc<Commands>) -> Worker {
+    pub(crate) fn new(options: ClientOptions, inbox: Arc<Commands>, cluster: Arc<OnceLock<u32>>) -> Worker {
         Worker {
             core: ClientCore::new(options),
             inbox,
+            cluster,
             taken: Vec::new(),
             sinks: Slab::new(),
             woken: Vec::new(),
@@ -185,6 +204,11 @@ impl Worker {
     /// Sends new requests to the nodes, and stores the results. It wakes no task.
     pub(crate) fn send(&mut self, io: &mut dyn Io) {
         let now = io.clock().now;
+        match (self.core.cluster(), self.cluster.get()) {
+            (Some(met), None) => drop(self.cluster.set(met)),
+            (None, Some(met)) => self.core.keep_to(*met),
+            _ => {}
+        }
         self.take_commands(io);
         if (self.has_dropped || self.core.has_long_polls()) && now.since(self.cancelled_at) >= CANCEL_EVERY {
             self.cancel_dropped(now);
@@ -233,13 +257,6 @@ impl Worker {
         !self.inbox.is_empty()
     }
 
-    /// Gives the handles the facts about the cluster for which they would otherwise ask the thread.
-    pub(crate) fn publish(&self, shared: &ClientShared) {
-        if let Some(cluster) = self.core.cluster() {
-            shared.cluster.get_or_init(|| cluster);
-        }
-    }
-
     fn take_commands(&mut self, io: &mut dyn Io) {
         let mut taken = std::mem::take(&mut self.taken);
         self.inbox.swap(&mut taken);
@@ -247,7 +264,6 @@ impl Worker {
             match command {
                 WorkerCommand::Request(request, responder) => self.submit(io, request, responder),
                 WorkerCommand::Dropped => self.has_dropped = true,
-                WorkerCommand::Cluster(reply) => drop(reply.send(self.core.cluster())),
                 WorkerCommand::Routing(reply) => drop(reply.send(self.core.routing())),
                 WorkerCommand::Nodes(reply) => drop(reply.send(self.core.nodes())),
                 WorkerCommand::Close => self.closed = true,

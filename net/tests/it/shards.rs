@@ -39,6 +39,29 @@ fn append(client: &Client, round: u64, kept: &mut BTreeMap<u64, Vec<String>>) {
 }
 
 #[test]
+fn a_client_with_several_threads_keeps_the_order_of_each_partition() {
+    let nodes = start(&[2], |_| {});
+    let options = ClientOptions::at(nodes.addresses(1)[..1].to_vec()).timeout(LONG);
+    let client = Client::connect(options.threads(5)).unwrap();
+    let send =
+        |number: u64| client.partition_by_id(PartitionId(number % PARTITIONS)).append(number.to_string());
+    for (number, answer) in (0..).zip(Vec::from_iter((0..50 * PARTITIONS).map(send))) {
+        assert_eq!(answer.wait().unwrap().offsets.start, Offset(number / PARTITIONS));
+    }
+    assert_eq!(Vec::from_iter(client.nodes().into_keys()), [NodeId(1)]);
+    // `close` waits for the requests of every thread.
+    let last = Vec::from_iter((0..PARTITIONS).map(send).map(drop));
+    client.close();
+    for partition in (0..last.len() as u64).map(PartitionId) {
+        assert_eq!(
+            nodes.client().partition_by_id(partition).describe().wait().unwrap().bounds.end,
+            Offset(51)
+        );
+    }
+    nodes.close();
+}
+
+#[test]
 fn nodes_with_one_two_and_four_shards_are_one_cluster() {
     let mut nodes = start(&[1, 2, 4], |_| {});
     for node in [1, 2, 3].map(|id| nodes.engine(id)) {

@@ -146,7 +146,7 @@ impl ClientCore {
         }
         // The first cluster may be found at an address named by a seed that is not bootstrapped yet.
         let address = self.links.get(key).map(|link| link.address);
-        if let Some(address) = address.filter(|at| self.cluster.is_none() || self.given().contains(at)) {
+        if let Some(address) = address.filter(|at| self.seeds.are_unknown() || self.given().contains(at)) {
             self.seeds.on_seed_hello(&self.met[address], hello);
         }
         if let (Some(ours), Some(theirs)) = (self.cluster, hello.cluster)

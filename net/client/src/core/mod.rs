@@ -349,6 +349,11 @@ impl ClientCore {
         self.cluster
     }
 
+    /// Keeps to the cluster that another thread of the same client has met.
+    pub(crate) fn keep_to(&mut self, cluster: u32) {
+        self.cluster.get_or_insert(cluster);
+    }
+
     /// Accepts a request. [`Self::drain`] returns its result under `tag`, exactly once.
     ///
     /// # Errors

@@ -47,6 +47,11 @@ impl Seeds {
         }
     }
 
+    /// Whether no node has named its cluster yet.
+    pub(super) fn are_unknown(&self) -> bool {
+        matches!(self, Seeds::Unknown)
+    }
+
     /// Whether requests may go to nodes that have named their cluster.
     pub(super) fn agree(&self) -> bool {
         matches!(self, Seeds::Agree)
