@@ -3,6 +3,7 @@
 //! The builder generates TOML text, which is then parsed like a file. Keys, bounds and errors are therefore the same
 //! for both.
 
+use super::key::{Key, ValueKind};
 use super::{Config, ConfigError, Environment, document};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
@@ -107,8 +108,13 @@ impl ConfigBuilder {
         });
         put(format_args!("cluster.nodes = {}", array(initial_members)));
         for ((section, name), value) in &self.keys {
+            let is_text = |key: &Key| {
+                use ValueKind::{Cores, File, Name, Path, Zone};
+                matches!(key.kind, Cores(_) | Name(_) | Zone(_) | Path(_) | File(_))
+            };
+            let is_text = crate::table::find(&format!("{section}.{name}")).is_some_and(is_text);
             let value = match value.parse::<u64>() {
-                Ok(number) if i64::try_from(number).is_ok() => number.to_string(),
+                Ok(number) if !is_text && i64::try_from(number).is_ok() => number.to_string(),
                 _ => quoted(value),
             };
             match section.as_str() {
@@ -147,6 +153,13 @@ mod tests {
         (1..=3).fold(builder, |builder, id| {
             builder.initial_member(id, SocketAddr::from(([127, 0, 0, 1], 7000 + id as u16)))
         })
+    }
+
+    /// Regression: `config init` failed on a host that had one core for each drive.
+    #[test]
+    fn a_text_may_consist_of_digits() {
+        let node = three().set("node.cores", 0).set("node.host", 17).build().unwrap().node;
+        assert_eq!((node.cores, node.host.as_str()), (vec![0], "17"));
     }
 
     #[test]
