@@ -11,7 +11,7 @@ use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use tidelog::internal::transport::{REFUSED_CONNECTIONS_MAX, TransportEvent};
+use tidelog::internal::transport::TransportEvent;
 use tidelog_connection::{Inbound, Pipe, ProvenIdentity, Slab, SlabKey};
 use tidelog_io::{ConnId, Io, Pieces};
 use tidelog_types::Monotonic;
@@ -136,6 +136,7 @@ pub(crate) struct Connections {
     pub(crate) needs_poll: bool,
     /// Lingering connections, oldest first. Those that are closed already are skipped.
     lingering: VecDeque<SlabKey>,
+    lingering_max: usize,
     /// The number of this shard, which every refusal names.
     shard: u32,
     keepalive: Bytes,
@@ -144,7 +145,7 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn new(tls: Option<Tls>) -> Connections {
+    pub(crate) fn new(tls: Option<Tls>, lingering_max: usize) -> Connections {
         let mut keepalive = Vec::new();
         wire::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
         Connections {
@@ -154,6 +155,7 @@ impl Connections {
             dirty: Vec::new(),
             needs_poll: false,
             lingering: VecDeque::new(),
+            lingering_max,
             shard: 0,
             keepalive: Bytes::from(keepalive),
             warnings: BTreeSet::new(),
@@ -282,7 +284,7 @@ impl Connections {
         });
         self.lingering.push_back(key);
         // The number of refused connections is bounded, so that they do not take the descriptors of others.
-        while self.lingering.len() > REFUSED_CONNECTIONS_MAX {
+        while self.lingering.len() > self.lingering_max {
             let Some(oldest) = self.lingering.pop_front() else { break };
             if self.is_lingering(oldest) {
                 self.close(io, oldest);

@@ -33,7 +33,8 @@ mod wire;
 /// version.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::open::{credentials, refusals};
+    pub use crate::descriptors::descriptors;
+    pub use crate::open::{credentials, refusals, setting_refusals};
     pub use crate::options::{Limits, NetOptions, Security, Tls};
     pub use crate::transport::NetTransport;
 

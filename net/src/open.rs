@@ -2,7 +2,7 @@
 
 use crate::descriptors;
 use crate::options::{Limits, NetOptions, Security, Tls};
-use crate::transport::NetTransport;
+use crate::transport::{NetTransport, unprotected};
 use std::sync::Arc;
 use tidelog::MachineFactory;
 use tidelog::config::{Config, SecurityMode};
@@ -77,10 +77,16 @@ pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Eng
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub fn hosted(
-    config: Config,
+    mut config: Config,
     machines: MachineFactory,
 ) -> Result<(Opening, Vec<UnstartedShard>), EngineError> {
-    descriptors::check(&config, descriptor_limit())?;
+    let clients = descriptors::check(&config, descriptor_limit())?;
+    if clients < std::mem::replace(&mut config.limits.client_connections, clients) {
+        tracing::warn!(
+            clients,
+            "each shard admits fewer clients than usual. Raise the limit on descriptors (ulimit -Hn)"
+        );
+    }
     let began_alone = config.cluster.nodes.len() == 1 && !config.joins;
     let security = security(&config)?;
     let tls = security.tls.clone().filter(|tls| tls.dials);
@@ -128,6 +134,20 @@ pub fn refusals(config: &Config) -> Vec<EngineError> {
         .chain(security.err())
         .chain(of_engine)
         .collect()
+}
+
+/// Returns the refusals that do not depend on the data directory or on other processes, so a node may be running.
+pub fn setting_refusals(config: &Config) -> Vec<EngineError> {
+    let is_exposed = |address: &tidelog_types::Address| {
+        let resolved = std::net::ToSocketAddrs::to_socket_addrs(&address.to_string());
+        !resolved.into_iter().flatten().next().is_some_and(|socket| socket.ip().to_canonical().is_loopback())
+    };
+    let exposed = config.listen_address(tidelog_types::ShardId(0)).filter(is_exposed);
+    let of_security = match security(config) {
+        Ok(security) => exposed.filter(|_| security.loopback_only).as_ref().map(unprotected),
+        Err(error) => Some(error),
+    };
+    descriptors::check(config, descriptor_limit()).err().into_iter().chain(of_security).collect()
 }
 
 /// Reads the node's certificates, if it has any.

@@ -4,6 +4,7 @@ use core::time::Duration;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tidelog::internal::Options;
+use tidelog::internal::transport::REFUSED_CONNECTIONS_MAX;
 use tidelog_connection::LayerFactory;
 use tidelog_types::{Address, NodeId};
 
@@ -24,6 +25,8 @@ pub struct Limits {
     pub peer_messages_max: usize,
     /// Most connections that have not identified themselves.
     pub fresh_connections_max: usize,
+    /// Most connections that stay open only to deliver a refusal.
+    pub refused_connections_max: usize,
     /// Most sessions that a connection opens in one partition within [`Limits::session_expiry`].
     pub sessions_per_connection_max: usize,
     /// Time after which an unused session expires.
@@ -44,7 +47,7 @@ pub struct Limits {
     pub client_keepalive: Duration,
 }
 
-/// The lower bound of each shard's limits on client connections and on unidentified connections.
+/// The lower bound of each shard's limits on refused and on unidentified connections.
 const CONNECTIONS_MIN: usize = 16;
 /// The lower bound of each shard's memory for clients. The largest request fits into it.
 const CLIENT_BYTES_MIN: usize = 16 << 20;
@@ -54,7 +57,7 @@ impl Limits {
     pub(crate) fn of_shard(self, shards: u32) -> Limits {
         let share = |of: usize, least: usize| Options::share(shards, of, least.min(of));
         Limits {
-            client_connections_max: share(self.client_connections_max, CONNECTIONS_MIN),
+            refused_connections_max: share(self.refused_connections_max, CONNECTIONS_MIN),
             fresh_connections_max: share(self.fresh_connections_max, CONNECTIONS_MIN),
             client_bytes_max: share(self.client_bytes_max, CLIENT_BYTES_MIN),
             ..self
@@ -72,6 +75,7 @@ impl Default for Limits {
             peer_bytes_max: 16 << 20,
             peer_messages_max: 16 << 10,
             fresh_connections_max: 512,
+            refused_connections_max: REFUSED_CONNECTIONS_MAX,
             sessions_per_connection_max: 256,
             session_expiry: Duration::from_secs(3600),
             idle_min: Duration::from_secs(1),

@@ -52,7 +52,11 @@ pub(crate) fn connected() -> Output {
 
 impl Rig {
     pub(crate) fn new() -> Rig {
-        Rig { io: Recorder::default(), connections: Connections::new(None), events: Vec::new() }
+        Rig {
+            io: Recorder::default(),
+            connections: Connections::new(None, crate::options::Limits::default().refused_connections_max),
+            events: Vec::new(),
+        }
     }
 
     pub(crate) fn cx(&mut self) -> NetContext<'_> {

@@ -45,6 +45,12 @@ pub struct NetTransport {
     peer_received_bytes: u64,
 }
 
+/// The refusal to listen at an address without TLS.
+pub(crate) fn unprotected(address: &Address) -> EngineError {
+    let why = "the node has no certificate, so anybody who reaches this address would own the cluster. Set up TLS (`tidelog pki`), or set security.mode = \"open\" if the network is trusted";
+    EngineError::Listen { address: address.to_string(), why: why.into() }
+}
+
 impl NetTransport {
     /// A transport that is not listening yet.
     pub fn new(options: NetOptions) -> NetTransport {
@@ -52,7 +58,10 @@ impl NetTransport {
         NetTransport {
             address: options.listen.clone(),
             loopback_only: options.security.loopback_only,
-            connections: Connections::new(options.security.tls.clone()),
+            connections: Connections::new(
+                options.security.tls.clone(),
+                options.limits.refused_connections_max,
+            ),
             listener: Listener::new(&options.limits),
             clients: ClientServer::new(options.limits.clone(), AccessGate::new(admins)),
             peer_sent_bytes: 0,
@@ -301,8 +310,7 @@ impl Transport for NetTransport {
         foreground.run(Op::CloseListener { listener })?;
         drop(foreground.finish());
         if self.loopback_only && !bound.ip().to_canonical().is_loopback() {
-            let why = "the node has no certificate, so anybody who reaches this address would own the cluster. Set up TLS (`tidelog pki`), or set security.mode = \"open\" if the network is trusted";
-            return Err(EngineError::Listen { address: self.address.to_string(), why: why.into() });
+            return Err(unprotected(&self.address));
         }
         Ok(())
     }

@@ -6,6 +6,7 @@
 pub(crate) mod http;
 mod metrics;
 mod probes;
+mod process;
 mod secured;
 
 use crate::failure::Failure;
@@ -88,7 +89,11 @@ impl AdminPort {
             "/readyz" => probes::page(&ready),
             "/metrics" => {
                 let is_ready = ready.iter().all(|(_, check)| check.is_ok());
-                metrics::page(&self.config, metrics::NodeMetrics { reports, is_live: live.is_ok(), is_ready })
+                let process = process::ProcessUsage::read(&self.config.node.data_dir);
+                metrics::page(
+                    &self.config,
+                    metrics::NodeMetrics { reports, is_live: live.is_ok(), is_ready, process },
+                )
             }
             "/metrics/logs" => match engine.map(|engine| engine.status().wait_timeout(STATUS_TIMEOUT)) {
                 Some(Ok(status)) => metrics::page(&self.config, metrics::LogMetrics::of(&status)),

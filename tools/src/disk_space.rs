@@ -50,6 +50,11 @@ impl DiskSpace {
         })
     }
 
+    /// Whether the whole file system is smaller than the least that the WALs need.
+    pub(crate) fn is_too_small(&self) -> bool {
+        self.disk_total_bytes < self.disk_least_bytes
+    }
+
     /// Returns the reason why the WALs of `config` could not begin their first segments, if there is one.
     pub(crate) fn refusal(&self, config: &Config) -> Option<String> {
         let (segment, size) = (config.wal.segment_size, size_text(config.wal.segment_size));

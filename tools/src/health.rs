@@ -3,7 +3,7 @@
 //! Each node judges its own [symptoms](tidelog::Symptom). This module adds what no single node knows: silent nodes, partitions
 //! that are not served, and settings that differ. It leaves out effects whose cause it names.
 
-use crate::output::count;
+use crate::output::{about, count};
 use crate::roll_call::NodeLine;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,6 +80,11 @@ fn advice(kind: &str) -> &'static str {
         "damage" => "Check the disk, and replace it if the findings go on.",
         "peer_unreachable" | "peer_slow" => "Check the network between the nodes, in both directions.",
         "cursor_behind" => "Start its reader, or run `tidelog cursor delete`.",
+        "quota_reached" => "Run `tidelog log trim`, or raise the quota with `tidelog log alter`.",
+        "same_machine" => "Give them the same node.host, and restart them.",
+        "healing_held" => "`tidelog node drain` moves them all the same.",
+        "no_place" => "Start or add a node on another host, or free space.",
+        "no_room_to_heal" => "Add a drive to that host, or add a host.",
         "settings_differ" => "Make the nodes equal, unless a rolling change is under way.",
         _ => "`tidelog status --partitions` and the node's log have the details.",
     }
@@ -109,8 +114,7 @@ impl Health {
     pub(crate) fn of(lines: &[NodeLine]) -> Health {
         let view = ClusterView::of(lines);
         let (lines, strangers): (Vec<_>, Vec<_>) = lines.iter().partition(|line| view.may_be_member(line));
-        let (served, unserved): (Vec<_>, Vec<_>) =
-            view.partitions.values().partition(|it| it.is_served(None));
+        let (served, unserved): (Vec<_>, Vec<_>) = view.partitions.values().partition(|it| it.is_served(&[]));
         let weak = Vec::from_iter(served.iter().copied().filter(|it| it.is_under_replicated()));
         let partitions = view.partitions.len() + view.unseen();
         let mut findings = Vec::from_iter(view.two_logs());
@@ -122,7 +126,16 @@ impl Health {
                 .max();
             let (nodes, text) =
                 describe(partitions - served.len(), &unserved, "without a leader and a working majority");
-            findings.push(Finding::new(Severity::Error, "unavailable", nodes, text, waited.unwrap_or(0)));
+            let all_answer = !nodes.is_empty() && nodes.iter().all(|node| view.up.contains_key(node));
+            let text =
+                if all_answer { text.replace("; missing:", "; unable to take appends:") } else { text };
+            let found = Finding::new(Severity::Error, "unavailable", nodes, text, waited.unwrap_or(0));
+            let advice = if all_answer {
+                "These nodes answer, so do not recover. The other findings say what they lack."
+            } else {
+                found.advice
+            };
+            findings.push(Finding { advice, ..found });
         }
         let restoring = Vec::from_iter(served.iter().copied().filter(|it| it.status.restoring));
         if !restoring.is_empty() {
@@ -142,8 +155,10 @@ impl Health {
             let (nodes, text) = describe(weak.len(), &weak, "with too few replicas in sync");
             findings.push(Finding::new(Severity::Warning, "under_replicated", nodes, text, 0));
         }
+        findings.extend(view.held_healing());
         findings.extend(view.missing_states());
         findings.extend(view.differences());
+        findings.extend(view.same_machines());
         findings.sort_by_key(|finding| finding.severity);
         Health {
             healthy: findings.iter().all(|finding| finding.severity == Severity::Note),
@@ -154,6 +169,18 @@ impl Health {
             under_replicated: weak.len(),
             findings,
         }
+    }
+
+    /// Adds the nodes that only the other nodes of their host could heal, with the bytes for which these lack room.
+    pub(crate) fn note_lacking_room(&mut self, nodes: &[(NodeId, u64)]) {
+        let Some(most) = nodes.iter().map(|(_, bytes)| *bytes).max() else { return };
+        let nodes = BTreeSet::from_iter(nodes.iter().map(|(node, _)| *node));
+        let text = format!(
+            "if a drive fails, the other drives of its host lack up to {} for its replicas ({})",
+            about(most),
+            nodes_text(&nodes)
+        );
+        self.findings.push(Finding::new(Severity::Note, "no_room_to_heal", nodes, text, 0));
     }
 
     /// Whether every node and every partition serves.
@@ -184,19 +211,21 @@ impl Health {
     }
 }
 
-/// Says why a node must not be stopped now. It may be if every partition in which it votes is served without it.
-pub(crate) fn obstacle_to_stop(lines: &[NodeLine], node: NodeId) -> Option<String> {
+/// Says why some nodes must not be stopped now. They may be if every partition in which they vote is served without them.
+pub(crate) fn obstacle_to_stop(lines: &[NodeLine], nodes: &[NodeId]) -> Option<String> {
     let view = ClusterView::of(lines);
-    if view.up.is_empty() || !lines.iter().any(|line| line.status.node == node) {
+    if view.up.is_empty() || !lines.iter().any(|line| nodes.contains(&line.status.node)) {
         return Some("no node that answers knows it".into());
     }
     let needs =
-        |it: &&PartitionHealth<'_>| it.voters().any(|voter| voter == node) && !it.is_served(Some(node));
+        |it: &&PartitionHealth<'_>| it.voters().any(|voter| nodes.contains(&voter)) && !it.is_served(nodes);
     let needing = Vec::from_iter(view.partitions.values().filter(needs));
     // A silent node may have the only replica of a partition.
-    let is_known = view.up.get(&node).is_some_and(|status| status.has_all_shards());
+    let is_known = nodes.iter().all(|node| view.up.get(node).is_some_and(|status| status.has_all_shards()));
     let all = needing.len() + if is_known { 0 } else { view.unseen() };
-    let last = Vec::from_iter(view.partitions.values().filter(|it| it.copies().eq([node])));
+    let is_last =
+        |it: &&PartitionHealth<'_>| it.copies().count() > 0 && it.copies().all(|node| nodes.contains(&node));
+    let last = Vec::from_iter(view.partitions.values().filter(is_last));
     let without_state = || describe(last.len(), &last, "would have no working copy of the state").1;
     (all > 0)
         .then(|| describe(all, &needing, "would have no working majority").1)
@@ -218,7 +247,7 @@ fn describe(all: usize, known: &[&PartitionHealth<'_>], state: &str) -> (BTreeSe
     (missing, format!("{} {state} ({}){lacks}", count(all as u64, "partition"), names.join(", ")))
 }
 
-fn nodes_text(nodes: &BTreeSet<NodeId>) -> String {
+pub(crate) fn nodes_text(nodes: &BTreeSet<NodeId>) -> String {
     let numbers = Vec::from_iter(nodes.iter().map(NodeId::to_string)).join(", ");
     format!("node{} {numbers}", if nodes.len() == 1 { "" } else { "s" })
 }
@@ -242,11 +271,11 @@ impl PartitionHealth<'_> {
         self.working.iter().copied().filter(|node| !self.stateless.contains(node))
     }
 
-    fn working_among(&self, voters: &[NodeId], without: Option<NodeId>) -> usize {
-        voters.iter().filter(|node| self.working.contains(node) && Some(**node) != without).count()
+    fn working_among(&self, voters: &[NodeId], without: &[NodeId]) -> usize {
+        voters.iter().filter(|node| self.working.contains(node) && !without.contains(node)).count()
     }
 
-    fn is_served(&self, without: Option<NodeId>) -> bool {
+    fn is_served(&self, without: &[NodeId]) -> bool {
         let has_majority =
             |voters: &[NodeId]| voters.is_empty() || self.working_among(voters, without) > voters.len() / 2;
         self.status.role == ReplicaRole::Leader
@@ -255,7 +284,7 @@ impl PartitionHealth<'_> {
     }
 
     fn is_under_replicated(&self) -> bool {
-        self.working_among(&self.status.voters, None)
+        self.working_among(&self.status.voters, &[])
             < self.status.voters.len().max(self.status.replicas as usize)
     }
 }
@@ -304,13 +333,22 @@ impl<'a> ClusterView<'a> {
         view
     }
 
+    /// The reasons why the replicas of an absent or drained node stay where they are.
+    fn held_healing(&self) -> impl Iterator<Item = Finding> {
+        self.up.values().flat_map(|node| &node.waits).filter_map(|wait| {
+            let kind = ["healing_held", "no_place"].into_iter().find(|kind| *kind == wait.kind)?;
+            let text = format!("replicas wait for {}", wait.waits_for);
+            Some(Finding::new(Severity::Note, kind, [], text, wait.waited_ms))
+        })
+    }
+
     fn replicas(&self) -> impl Iterator<Item = (NodeId, &'a PartitionStatus)> {
         self.up.values().flat_map(|&node| node.partitions.iter().map(move |replica| (node.node, replica)))
     }
 
     /// Whether a line is not certainly that of a removed node or a wrong address. A silent member has a line with its id.
     fn may_be_member(&self, line: &NodeLine) -> bool {
-        let core = self.partitions.get(&PartitionId::CORE).filter(|core| core.is_served(None));
+        let core = self.partitions.get(&PartitionId::CORE).filter(|core| core.is_served(&[]));
         let node = line.status.node;
         line.reachable
             || core
@@ -410,6 +448,7 @@ impl<'a> ClusterView<'a> {
                 SymptomKind::Damage if self.up[&node].partitions.iter().all(|it| it.damaged == 0) => {
                     Severity::Note
                 }
+                SymptomKind::QuotaReached => Severity::Note,
                 _ => Severity::Warning,
             };
             findings.push(Finding::new(
@@ -420,6 +459,23 @@ impl<'a> ClusterView<'a> {
                 *for_ms,
             ));
         }
+    }
+
+    /// Finds nodes that share a kernel but no host. Nodes on loopback are a trial.
+    fn same_machines(&self) -> impl Iterator<Item = Finding> {
+        let mut machines: BTreeMap<&str, Vec<&NodeStatus>> = BTreeMap::new();
+        let is_real =
+            |node: &&&NodeStatus| node.address.parse::<tidelog::Address>().is_ok_and(|it| !it.is_loopback());
+        for node in self.up.values().filter(is_real).filter(|node| !node.boot_id.is_empty()) {
+            machines.entry(&node.boot_id).or_default().push(node);
+        }
+        let differ =
+            |all: &Vec<&NodeStatus>| all[1..].iter().any(|it| it.host.is_empty() || it.host != all[0].host);
+        machines.into_values().filter(differ).map(|all| {
+            let nodes = BTreeSet::from_iter(all.iter().map(|node| node.node));
+            let text = format!("{} run on one kernel, and count as different hosts", nodes_text(&nodes));
+            Finding::new(Severity::Note, "same_machine", nodes, text, 0)
+        })
     }
 
     fn differences(&self) -> Option<Finding> {
@@ -490,7 +546,7 @@ pub(crate) mod tests {
         (1..=4).map(node).collect()
     }
 
-    fn stop(line: &mut NodeLine) {
+    pub(crate) fn stop(line: &mut NodeLine) {
         *line = NodeLine {
             status: filled!(NodeStatus { node: line.status.node }),
             error: Some("refused".into()),
@@ -524,9 +580,9 @@ pub(crate) mod tests {
         let mut lines = cluster();
         lines[2].status.partitions[0].lacks_state = true;
         assert_eq!(found(&lines), ["state_missing node 3"]);
-        assert_eq!(obstacle_to_stop(&lines, NodeId(1)), None);
+        assert_eq!(obstacle_to_stop(&lines, &[NodeId(1)]), None);
         lines[1].status.partitions[0].lacks_state = true;
-        assert!(obstacle_to_stop(&lines, NodeId(1)).unwrap().contains("no working copy of the state"));
+        assert!(obstacle_to_stop(&lines, &[NodeId(1)]).unwrap().contains("no working copy of the state"));
         assert!(Health::of(&lines).serves());
         lines[0].status.partitions[0].lacks_state = true;
         assert!(!Health::of(&lines).serves());
@@ -577,8 +633,9 @@ pub(crate) mod tests {
 
     #[test]
     fn a_node_may_stop_only_if_the_others_are_a_majority_in_sync() {
-        let may =
-            |lines: &[NodeLine]| [1, 2, 3, 4, 9].map(|node| obstacle_to_stop(lines, NodeId(node)).is_none());
+        let may = |lines: &[NodeLine]| {
+            [1, 2, 3, 4, 9].map(|node| obstacle_to_stop(lines, &[NodeId(node)]).is_none())
+        };
         assert_eq!(may(&cluster()), [true, true, true, true, false]);
         let [mut behind, mut damaged, mut joint] = [(); 3].map(|()| cluster());
         behind[0].status.partitions[0].followers[1].in_sync = false;
@@ -612,5 +669,27 @@ pub(crate) mod tests {
             health.findings[4].text,
             "replication.election_timeout is 1s on nodes 1, 2, 4 and 2s on node 3"
         );
+    }
+
+    #[test]
+    fn nodes_on_one_kernel_need_one_host_unless_they_are_on_loopback() {
+        let kinds = |address: &str, hosts: [&str; 2]| {
+            let mut lines = cluster();
+            for (line, host) in lines.iter_mut().zip(hosts) {
+                (line.status.address, line.status.host, line.status.boot_id) =
+                    (address.into(), host.into(), "x".into());
+            }
+            let health = Health::of(&lines);
+            assert!(health.healthy);
+            Vec::from_iter(health.findings.iter().map(|finding| finding.kind))
+        };
+        assert_eq!([kinds("db:1", ["", ""]), kinds("db:1", ["a", "b"])], [["same_machine"]; 2]);
+        assert!(kinds("db:1", ["a", "a"]).is_empty() && kinds("127.0.0.1:1", ["", ""]).is_empty());
+    }
+
+    #[test]
+    fn a_host_can_be_stopped_only_if_all_its_nodes_can_be_stopped_together() {
+        let can_stop = |nodes: [u64; 2]| obstacle_to_stop(&cluster(), &nodes.map(NodeId)).is_none();
+        assert_eq!([[3, 4], [2, 3]].map(can_stop), [true, false]);
     }
 }

@@ -105,25 +105,42 @@ pub(crate) struct WaitIndicator {
     bar: Bar,
     /// The most work that was left at any time.
     total: u64,
+    /// The time at which that much was first left.
+    began: clock::Moment,
     /// The last plain line, and its time.
     told: (String, clock::Moment),
 }
 
 impl WaitIndicator {
     pub(crate) fn new() -> WaitIndicator {
-        WaitIndicator { bar: Bar::new(), total: 1, told: (String::new(), clock::now()) }
+        WaitIndicator { bar: Bar::new(), total: 1, began: clock::now(), told: (String::new(), clock::now()) }
     }
 
     /// Shows the obstacle. `left` counts the remaining work, if that is known.
     pub(crate) fn tell(&mut self, why: &str, left: Option<u64>) {
+        if let Some(left) = left.filter(|left| *left >= self.total) {
+            if left > self.total {
+                self.began = clock::now();
+            }
+            self.total = left;
+        }
+        let time = left.and_then(|left| time_left(self.total, left, clock::now().since(self.began)));
+        let time =
+            time.filter(|time| *time >= TOLD_EVERY).map(|time| crate::health::age(time.as_millis() as u64));
+        let time = time.map_or(String::new(), |time| format!("; about {time} left"));
         if let Some(bar) = &self.bar.bar {
-            self.total = self.total.max(left.unwrap_or(0));
             bar.set_length(self.total);
             bar.set_position(left.map_or(bar.position(), |left| self.total - left));
-            bar.set_message(why.to_owned());
+            bar.set_message(format!("{why}{time}"));
         } else if self.told.0 != why && clock::now().since(self.told.1) >= TOLD_EVERY {
-            logging::say(&format!("waiting: {why}"));
+            logging::say(&format!("waiting: {why}{time}"));
             self.told = (why.to_owned(), clock::now());
         }
     }
+}
+
+/// The time that the work `left` will take, if it has shrunk from `before` within `elapsed`.
+pub(crate) fn time_left(before: u64, left: u64, elapsed: Duration) -> Option<Duration> {
+    let done = before.checked_sub(left).filter(|done| *done > 0)?;
+    Duration::try_from_secs_f64(elapsed.as_secs_f64() * left as f64 / done as f64).ok()
 }

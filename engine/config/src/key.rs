@@ -5,7 +5,7 @@ use super::{BackEnd, Config, InitialMember, PlaceCheck, SecurityMode, Switch, Sy
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
-use tidelog_types::limits::ZONE_BYTES_MAX;
+use tidelog_types::limits::{SHARDS_MAX, ZONE_BYTES_MAX};
 use tidelog_types::{Address, NodeId};
 use toml::Spanned;
 use toml::de::DeValue;
@@ -111,8 +111,6 @@ pub(super) enum ValueKind {
 /// The value of `node.shards = "auto"`: one shard for each core that the process may use when the data directory is
 /// created.
 const AUTO: u32 = 0;
-/// Maximum number of shards of a node.
-pub const SHARDS_MAX: u32 = 64;
 /// The keyword for an empty list of cores.
 const ANY: &str = "any";
 /// The keyword for an address that is derived from other keys.

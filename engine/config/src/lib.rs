@@ -35,10 +35,11 @@ pub mod unit;
 pub use builder::ConfigBuilder;
 pub use environment::Environment;
 pub use error::{ConfigError, Diagnostic, TextPosition};
-pub use key::{Key, SHARDS_MAX, Scope};
+pub use key::{Key, Scope};
 pub use page::{Explanation, reference};
 pub use profile::{PROFILES, Profile, ProfileKind, profile_text};
 pub use table::*;
+pub use tidelog_types::limits::SHARDS_MAX;
 
 use std::fmt;
 use std::io::Read;

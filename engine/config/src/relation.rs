@@ -3,7 +3,7 @@
 use super::unit::duration_text;
 use super::{Config, Switch};
 use std::time::Duration;
-use tidelog_types::ShardId;
+use tidelog_types::{Address, ShardId};
 
 /// A relation between keys.
 pub(super) struct Relation {
@@ -121,6 +121,36 @@ pub(super) static RELATIONS: &[Relation] = &[
                     other.id, own, c.node.shards
                 ))
             })
+        },
+    },
+    Relation {
+        rule: "admin.listen is not the address of a shard",
+        keys: &["admin.listen", "node.listen", "node.shards", "node.id", "cluster.nodes"],
+        warning: false,
+        check: |c| {
+            let admin = c.admin.listen.as_ref().filter(|admin| admin.port() != 0)?;
+            let collides = |own: Address| {
+                own.port() == admin.port() && (own == *admin || own.is_wildcard() || admin.is_wildcard())
+            };
+            let shard =
+                (0..c.node.shards.max(1)).find(|it| c.listen_address(ShardId(*it)).is_some_and(collides))?;
+            Some(format!("has the port of shard {shard}: choose one after those of the shards"))
+        },
+    },
+    Relation {
+        rule: "with node.host, no other node of cluster.nodes has this node's host in its address, unless that is loopback",
+        keys: &["cluster.nodes", "node.host", "node.id"],
+        warning: false,
+        check: |c| {
+            let host = c.own().filter(|_| !c.node.host.is_empty())?.address(ShardId(0))?.with_port(0);
+            let is_mate = |node: &&super::InitialMember| {
+                node.id != c.node.id && node.addresses.iter().any(|address| address.with_port(0) == host)
+            };
+            let mate = c.cluster.nodes.iter().find(is_mate).filter(|_| !host.is_loopback())?;
+            Some(format!(
+                "has the nodes {} and {} on one host. List one node of each host; the others join with `tidelog init --join`",
+                c.node.id, mate.id
+            ))
         },
     },
     Relation {

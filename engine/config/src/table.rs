@@ -82,6 +82,11 @@ configuration! {
         /// the node, and again at each start. With "none" the node shares no zone.
         zone: String = Node, Zone, Given("none");
 
+        /// The name of the node's machine. Set it if the machine runs one node for each of its drives: no two voters of
+        /// a partition are on one host. Only one node of a host may be among cluster.nodes, and only `tidelog init`
+        /// creates the data directory of a node that joins. With "none" the node shares no host.
+        host: String = Node, Zone, Given("none");
+
         /// Number of shards, which is the number of cores that this node uses. Each shard has a thread, a ring, a WAL
         /// and a port of its own. The number is fixed when the data directory is created, and nodes of a cluster may
         /// have different ones. "auto" counts the cores that the process may use when it creates the directory; an
@@ -228,7 +233,7 @@ configuration! {
         /// durable. With a short time, a busy WAL writes such batches between the others.
         marker_after: Duration = Node, Time(ms(1), ms(10_000)), Given("50ms");
 
-        /// Most bytes of recent log kept in memory, divided evenly among the shards. Followers and readers near the
+        /// Most bytes of recent log that each shard keeps in memory. Followers and readers near the
         /// end of the log are served from it, and all others from disk.
         cache: usize = Node, Size(2 * BATCH_BYTES_MAX as u64, 64 * GIB, PAGE), Derived {
             rule: "8MiB for a cluster of one node, which has no followers to serve, otherwise 64MiB",
@@ -318,7 +323,8 @@ configuration! {
 
     /// Bounds for clients and peers.
     limits: LimitsSection {
-        /// Most client connections. Each shard takes an equal part of them. When another client connects, the client
+        /// Most client connections of each shard. A client connects to every shard that it uses. If the key is not set, the
+        /// number is lowered to what the process's limit on descriptors allows. When another client connects, the client
         /// that has been idle longest (for a second at least) is closed with a reason. If none is idle, the new
         /// client is refused. Peers have slots of their own. Each connection takes a descriptor: the node checks at
         /// its start that connections, WAL and peers fit the limit of the process.
@@ -354,8 +360,8 @@ configuration! {
         /// minute. Should be the same on all nodes: the leader's value counts.
         session_expiry: Duration = Node, Time(ms(1_000), YEARS), Given("1h");
 
-        /// Most bytes of records that the node has received from its peers while its WAL has no room for them,
-        /// because the disk is slow or hangs. They are divided evenly among the shards. Further records are dropped,
+        /// Most bytes of records that a shard has received from its peers while its WAL has no room for them,
+        /// because the disk is slow or hangs. Further records are dropped,
         /// and the leader sends them again later. Heartbeats and votes are not bounded by it.
         peer_bytes: usize = Node, Size(FLIGHT_BYTES_MIN, 64 * GIB, 1), Given("64MiB");
 

@@ -170,12 +170,12 @@ pub enum LogRefusal {
         /// The number for which there is room.
         free: u64,
     },
-    /// More replicas than nodes.
-    #[error("{replicas} replicas need as many nodes, and the cluster has {nodes}")]
+    /// More replicas than hosts.
+    #[error("{replicas} replicas need as many nodes on different hosts, and the cluster has {nodes}")]
     TooFewNodes {
         /// The wanted number of replicas.
         replicas: u32,
-        /// The number of nodes that can hold one.
+        /// The number of hosts that can hold one.
         nodes: u32,
     },
     /// A number or a setting is not allowed, for this reason.

@@ -4,6 +4,7 @@
 
 use crate::access::AccountChange;
 use crate::catalog::{FirstCursors, Goal, LogRefusal, LogSpec, OrphanPartition};
+use crate::disks::DiskReport;
 use crate::groups::Assignment;
 use crate::machines::MachineReport;
 use crate::map::{Members, PartitionMap};
@@ -114,12 +115,12 @@ pub enum Command {
     Expire(Vec<(u64, u64)>),
     /// Assigns tasks to members of groups. Only the core's leader sends it.
     Assign(Vec<Assignment>),
-    /// A node says whether its disk is full. Only nodes send it.
+    /// A node says how full its disk is. Only nodes send it.
     ReportDisk {
         /// The node.
         node: NodeId,
-        /// Whether its disk is full.
-        full: bool,
+        /// Its report.
+        report: DiskReport,
     },
     /// A second or more has passed since the last such command. Only the core's leader sends it, while there are leases.
     Tick,
@@ -223,6 +224,36 @@ pub enum Command {
     },
     /// Ends the protection of a partition's state, until a replica reports a state machine again.
     ForgetState(PartitionId),
+    /// Reports the bytes of partitions, as their leaders know them. Only nodes send it.
+    ReportSizes(Vec<(PartitionId, u64)>),
+    /// Sets the preferred leaders of partitions. Only the core's leader sends it.
+    Prefer(Vec<(PartitionId, NodeId)>),
+    /// A fifteenth of `heal-after` has passed, in which these nodes were away. Only the core's leader sends it.
+    Absent(Vec<NodeId>),
+    /// Cancels an order, because the state machine of its new replica has stopped. The node gets no further states for an
+    /// hour. Only nodes send it.
+    Refuse {
+        /// The partition.
+        partition: PartitionId,
+        /// The number of its order.
+        order: u64,
+        /// The node of the new replica.
+        node: NodeId,
+    },
+    /// Announces that nodes will be away, so that they are not healed.
+    Maintain {
+        /// The nodes.
+        nodes: Vec<NodeId>,
+        /// The duration in milliseconds. 0 ends a maintenance.
+        time_ms: u64,
+    },
+    /// Changes the [settings of the cluster](crate::ClusterSettings). `None` keeps a setting.
+    Set {
+        /// The time after which an absent node is healed, in milliseconds, or 0 for never.
+        heal_after_ms: Option<u64>,
+        /// The usage above which replicas leave a disk, in percent.
+        disk_high_percent: Option<u8>,
+    },
 }
 
 impl Command {
@@ -261,6 +292,8 @@ impl Command {
                     | Command::Assign(_)
                     | Command::Draw(_)
                     | Command::Tick
+                    | Command::Prefer(_)
+                    | Command::Absent(_)
                     | Command::Bootstrap { .. }
             )
     }
@@ -293,6 +326,8 @@ impl Command {
                 | Command::Confirm(_)
                 | Command::Attained(_)
                 | Command::ReportMachines { .. }
+                | Command::ReportSizes(_)
+                | Command::Refuse { .. }
         )
     }
 
@@ -314,6 +349,8 @@ impl Command {
             }
             Command::Confirm(items) => retain_any(items, |(id, _)| has_replica(*id)),
             Command::Attained(items) => retain_any(items, |(id, _)| has_replica(*id)),
+            Command::ReportSizes(items) => retain_any(items, |(id, _)| has_replica(*id)),
+            Command::Refuse { partition, .. } => has_replica(*partition),
             _ => false,
         };
         counts.then_some(self)
@@ -347,7 +384,9 @@ impl Command {
             Command::Plan(items) => items.truncate(ITEMS_MAX),
             Command::Expire(items) => items.truncate(ITEMS_MAX),
             Command::Assign(items) => items.truncate(ITEMS_MAX),
-            Command::Confirm(items) => items.truncate(ITEMS_MAX),
+            Command::Confirm(items) | Command::ReportSizes(items) => items.truncate(ITEMS_MAX),
+            Command::Prefer(items) => items.truncate(ITEMS_MAX),
+            Command::Absent(nodes) | Command::Maintain { nodes, .. } => nodes.truncate(ITEMS_MAX),
             Command::Attained(items) => items.truncate(ITEMS_MAX),
             Command::ReportMachines { reports, .. } => reports.truncate(ITEMS_MAX),
             Command::CreateLog { sites, .. }
@@ -457,7 +496,8 @@ mod tests {
         assert_eq!((drain.encode(), drain.is_for_clients()), (vec![5, 3, 1], true));
         assert_eq!(Command::decode(&[5, 3, 1, 0]), None, "nothing may follow");
         assert_eq!(Command::decode(&[200]), None, "a later program's command");
-        let disk = Command::ReportDisk { node: NodeId(4), full: true };
-        assert_eq!((disk.encode(), disk.is_for_clients()), (vec![19, 4, 1], false));
+        let report = DiskReport { usage: crate::DiskUsage::new(120, 100, 50), ..DiskReport::default() };
+        let disk = Command::ReportDisk { node: NodeId(4), report };
+        assert_eq!((disk.encode(), disk.is_for_clients()), (vec![19, 4, 120, 100, 50, 0, 0, 0], false));
     }
 }

@@ -4,6 +4,8 @@
 //! choose other partitions among equals. Nodes that fail or return meanwhile are not foreseen.
 
 use crate::command::{Command, Outcome};
+use crate::disks::{DiskMark, Room};
+use crate::healing::ClusterSettings;
 use crate::map::{Members, PartitionMap};
 use crate::plan::{PlacementNode, plan};
 use crate::query::{NodeView, PartitionView};
@@ -15,10 +17,10 @@ use tidelog_types::{NodeId, PartitionId, Position};
 pub struct Forecast {
     /// All partitions, in order.
     pub partitions: Vec<PartitionView>,
-    /// The marks that operators have set on nodes, such as zones and drains.
+    /// The nodes, with their sites, disks and marks.
     pub nodes: Vec<NodeView>,
-    /// Nodes whose disks are full.
-    pub full: Vec<NodeId>,
+    /// The settings of the cluster.
+    pub settings: ClusterSettings,
     /// Partitions move only off drained nodes.
     pub frozen: bool,
     /// The nodes of the cluster.
@@ -69,6 +71,30 @@ impl Forecast {
         });
         Ok(moved.collect())
     }
+
+    /// Returns the nodes that could not be healed for lack of room, each with the bytes that would not fit. Only
+    /// partitions that have a replica on every host are counted: the other nodes of the same host must take them.
+    pub fn lacking_room(&self) -> Vec<(NodeId, u64)> {
+        let map = PartitionMap::of(self);
+        let (room, nodes) =
+            (Room::of(&map), || self.sites.keys().copied().filter(|it| map.takes_replicas(*it)));
+        let (hosts, mut confined) = (map.count_hosts(nodes()), BTreeMap::<NodeId, u64>::new());
+        for (_, held) in map.all().filter(|(_, held)| held.members.voters.len() >= hosts) {
+            for node in &held.members.voters {
+                let bytes = confined.entry(*node).or_default();
+                *bytes = bytes.saturating_add(held.bytes);
+            }
+        }
+        let lacks = |(node, bytes): (NodeId, u64)| {
+            let siblings = nodes().filter(|other| map.share_host(node, *other));
+            let left = siblings
+                .map(|it| room.left(it, DiskMark::Refill).unwrap_or(0))
+                .reduce(u64::saturating_add)?;
+            (bytes > left && map.takes_replicas(node) && self.settings.heal_after_ms > 0)
+                .then(|| (node, bytes - left))
+        };
+        confined.into_iter().filter_map(lacks).collect()
+    }
 }
 
 #[cfg(test)]
@@ -86,7 +112,26 @@ mod tests {
             ..PartitionView::default()
         };
         let sites = (1..=nodes).map(|node| (NodeId(node), PlacementNode { is_up: true })).collect();
-        Forecast { partitions: (0..8).map(view).collect(), sites, ..Forecast::default() }
+        let node = |node| {
+            let report =
+                crate::DiskReport { usage: crate::DiskUsage::new(1000, 1000, 0), ..Default::default() };
+            let (site, standing, disk) =
+                (Default::default(), Default::default(), crate::Disk { report, ..Default::default() });
+            NodeView { node: NodeId(node), site, drained: false, leaves: false, standing, disk: Some(disk) }
+        };
+        let nodes = (1..=nodes).map(node).collect();
+        Forecast { partitions: (0..8).map(view).collect(), nodes, sites, ..Forecast::default() }
+    }
+
+    #[test]
+    fn with_three_hosts_a_node_needs_room_on_its_own_host() {
+        let mut cluster = cluster(4);
+        cluster.partitions.iter_mut().for_each(|view| view.bytes = 101);
+        assert_eq!(cluster.lacking_room(), [], "four hosts");
+        [0, 3].into_iter().for_each(|at| cluster.nodes[at].site.host = "db1".into());
+        assert_eq!(cluster.lacking_room(), [(NodeId(1), 8)]);
+        cluster.settings.disk_high_percent = 86;
+        assert_eq!(cluster.lacking_room(), []);
     }
 
     #[test]
@@ -97,7 +142,9 @@ mod tests {
         let drained = cluster(4).after(drain()).unwrap();
         assert!(drained.len() == 8 && drained.iter().all(|moved| moved.to.voters == [1, 3, 4].map(NodeId)));
         assert_eq!(Forecast { frozen: true, ..cluster(4) }.after([]), Ok(vec![]));
-        assert_eq!(Forecast { full: vec![NodeId(4)], ..cluster(4) }.after(drain()), Ok(vec![]));
+        let mut full = cluster(4);
+        full.nodes[3].disk.as_mut().unwrap().report.usage.is_full = true;
+        assert_eq!(full.after(drain()), Ok(vec![]));
     }
 
     /// Regression: the forecast moved the partition back, and reported that nothing would move.

@@ -136,6 +136,11 @@ impl IdSource {
         self.next = self.next.saturating_add(count);
     }
 
+    /// The next id that would be given out.
+    pub(crate) fn next(&self) -> PartitionId {
+        PartitionId(self.next)
+    }
+
     /// Gives out `count` consecutive ids, and returns the first. Returns `None` if there are no more.
     pub(crate) fn take(&mut self, count: u32) -> Option<PartitionId> {
         let first = self.next;

@@ -11,7 +11,9 @@
 //! | `map`, `table` | the partition map: the current and the desired members of each partition |
 //! | `register` | the admitted data directory of each node, and the address that it has stated |
 //! | `order` | the steps by which a partition's leader carries out a change of the map |
-//! | `plan` | the next changes: nodes that leave, missing replicas, zones, loads |
+//! | `plan`, `leaders` | the next changes: hosts, nodes that leave, missing replicas, zones, disks, loads; preferred leaders |
+//! | `places`, `loads`, `disks` | the nodes that could take a replica, the loads of their shards, and the room on their disks |
+//! | `healing` | the absences of nodes, and the brakes of healing |
 //! | `key_hash`, `ring` | the partition of a record's key, and the ring of virtual nodes. Every version computes the same results |
 //! | `stalls` | changes that wait for an operator |
 //! | `strays` | learners that moves have left behind |
@@ -35,17 +37,22 @@
 mod access;
 mod catalog;
 mod command;
+mod disks;
 mod forecast;
 mod groups;
+mod healing;
 mod history;
 mod ids;
 mod key_hash;
 mod keys;
+mod leaders;
 mod leases;
+mod loads;
 mod machines;
 mod map;
 mod order;
 mod pages;
+mod places;
 mod plan;
 mod query;
 mod register;
@@ -60,25 +67,29 @@ pub use catalog::{
     FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, OrphanPartition, check_log_name,
 };
 pub use command::{Command, ITEMS_MAX, Outcome};
+pub use disks::{Disk, DiskMark, DiskReport, DiskUsage, MovedBytes, is_resized};
 pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};
+pub use healing::{Brake, ClusterSettings, Standing, standings_after};
 pub use history::Change;
 pub use ids::{PartitionIds, PartitionLifecycle};
 pub use key_hash::{KEY_HASH_VERSION, key_hash, partition_of, share_of};
 pub use keys::{KEY_BYTES_MAX, SPACE_BYTES_MAX, VALUE_BYTES_MAX};
+pub use leaders::plan_leaders;
 pub use leases::{
     ATTACHED_BYTES_MAX, ATTACHED_MAX, Claim, GrantedTokens, LEASE_TIME_MS, LEASES_MAX, NAME_BYTES_MAX,
     RESOURCES_MAX, check_name, resource_id, task_id,
 };
+pub use loads::channels_of_a_shard;
 pub use machines::{MachineReport, Machines};
-pub use map::{Members, NodeMarks, PartitionMap, directory_tag};
+pub use map::{Members, NodeEntry, PartitionMap, directory_tag};
 pub use order::{Order, Reason};
 pub use plan::{MOVES_PER_NODE, PlacementNode, PlannedChange, plan};
 pub use query::{
     ANSWER_BYTES_MAX, Answer, GroupView, KeyView, LeaseView, LogView, NodeProgress, NodeView, PartitionView,
     Query,
 };
-pub use register::{DirectoryStatement, Register, RegisteredNode, Statement};
+pub use register::{DirectoryStatement, Register, RegisteredNode, Site, Statement};
 pub use ring::HashRing;
 pub use stalls::{Stall, stalls};
 pub use strays::LearnerTracker;
@@ -92,7 +103,7 @@ use std::io::{self, Cursor, Read};
 use tidelog_types::{Generation, Index, NodeId, Position, PrincipalId};
 
 /// The version of a snapshot's format.
-const SNAPSHOT_VERSION: u8 = 4;
+const SNAPSHOT_VERSION: u8 = 5;
 
 /// The state of the core. The default is the state before the first command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

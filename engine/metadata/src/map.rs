@@ -7,29 +7,32 @@
 //! Reports are ordered by the position of their configuration entry, so a late one changes nothing.
 
 mod logs;
+mod nodes;
 mod recovered;
 
 use crate::access::Access;
 use crate::catalog::{Catalog, Goal, LogInfo, LogState};
 use crate::command::{Command, Outcome};
+use crate::disks::{DiskMark, Room};
 use crate::forecast::Forecast;
+use crate::healing::ClusterSettings;
 use crate::ids::{IdSource, PartitionIds, PartitionLifecycle};
+use crate::loads::ShardCounts;
 use crate::machines::{MachineReport, Machines};
 use crate::order::{Order, Reason};
 use crate::pages::PagedMap;
 use crate::plan::PlannedChange;
-use crate::query::NodeView;
-use crate::register::{DirectoryStatement, Register, RegisteredNode, Statement};
+use crate::query::{NodeView, PartitionView};
+use crate::register::{DirectoryStatement, Register};
 use crate::table::{PartitionEntry, PartitionTable};
+pub use nodes::NodeEntry;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_types::limits::{LEARNERS_MAX, PARTITIONS_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
+use tidelog_types::limits::{LEARNERS_MAX, PARTITIONS_MAX, VOTERS_MAX};
 use tidelog_types::{Incarnation, LogId, LogName, NodeId, PartitionId, Position, PrincipalId};
 
 /// The number of versions and of ids that are left out behind skipped entries.
 const SKIPPED_GAP: u64 = 1 << 32;
-/// The most nodes that have marks. Real clusters have fewer. The limit keeps made-up node ids from filling the state.
-const MARKED_MAX: usize = 1024;
 
 /// The members of a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -101,20 +104,7 @@ impl Members {
     }
 }
 
-/// A node's zone, and the marks that operators have set on it.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct NodeMarks {
-    /// The failure domain, such as a rack or a building. If it is empty, the node shares no zone.
-    pub zone: String,
-    /// Whether the node is drained of replicas and leaderships.
-    pub drained: bool,
-    /// Whether the node leaves the cluster once it holds no replicas.
-    pub leaves: bool,
-    /// Whether it leaves even if partitions then have too few replicas.
-    pub forced: bool,
-}
-
-/// The partition map, with the catalog of logs, and the marks and the register of the nodes. A copy is cheap: it shares
+/// The partition map, with the catalog of logs, and the entries and the register of the nodes. A copy is cheap: it shares
 /// the logs and the partitions with the original.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PartitionMap {
@@ -128,8 +118,8 @@ pub struct PartitionMap {
     catalog: Catalog,
     ids: IdSource,
     orders: BTreeMap<PartitionId, Order>,
-    /// The nodes that have marks.
-    nodes: BTreeMap<NodeId, NodeMarks>,
+    /// No entry is the default.
+    nodes: BTreeMap<NodeId, NodeEntry>,
     register: Register,
     /// Nodes that were admitted, and are no members of the core yet.
     joining: BTreeSet<NodeId>,
@@ -137,8 +127,7 @@ pub struct PartitionMap {
     gone: BTreeSet<NodeId>,
     /// Partitions move only off nodes that are drained.
     frozen: bool,
-    /// Nodes whose disks are full, as these have reported it.
-    full: BTreeSet<NodeId>,
+    settings: ClusterSettings,
     access: Access,
 }
 
@@ -186,36 +175,41 @@ impl PartitionMap {
         partitions: PagedMap<PartitionEntry, PartitionId>,
         logs: PagedMap<LogInfo, LogId>,
     ) {
-        self.table = PartitionTable::of(partitions);
+        self.count_by_shard(partitions);
         self.catalog.restore(logs);
+    }
+
+    /// Builds the table of these partitions for the shards that the nodes have now.
+    fn count_by_shard(&mut self, partitions: PagedMap<PartitionEntry, PartitionId>) {
+        self.table =
+            PartitionTable::of(partitions, self.nodes().map(|(node, entry)| (node, entry.site.shards)));
     }
 
     /// Rebuilds a map from the answers in `told`. In it, every node is on its first data directory.
     pub(crate) fn of(told: &Forecast) -> PartitionMap {
         let plain = |members: &Members| Members { directories: Vec::new(), ..members.clone() };
-        let mut table = PartitionTable::default();
-        for view in &told.partitions {
-            let (members, reported, replicas) = (plain(&view.members), view.reported, view.replicas);
-            let machines = view.machines.clone();
-            table.insert(
-                view.partition,
-                PartitionEntry { members, reported, replicas, machines, ..PartitionEntry::default() },
-            );
-        }
         let order = |order: &Order| Order { from: plain(&order.from), to: plain(&order.to), ..*order };
-        let marks = |view: &NodeView| {
-            let (zone, drained, leaves) = (view.zone.clone(), view.drained, view.leaves);
-            (view.node, NodeMarks { zone, drained, leaves, forced: false })
+        let entry = |&NodeView { node, ref site, drained, leaves, standing, disk }: &NodeView| {
+            (node, NodeEntry { site: site.clone(), drained, leaves, forced: false, standing, disk })
         };
         let views = || told.partitions.iter();
-        PartitionMap {
-            table,
+        let mut map = PartitionMap {
             orders: views().filter_map(|view| Some((view.partition, order(view.order.as_ref()?)))).collect(),
-            nodes: told.nodes.iter().map(marks).collect(),
+            nodes: told.nodes.iter().map(entry).collect(),
             frozen: told.frozen,
-            full: told.full.iter().copied().collect(),
+            settings: told.settings,
             ..PartitionMap::default()
+        };
+        map.count_by_shard(PagedMap::default());
+        for view @ &PartitionView { partition, reported, replicas, preferred, bytes, .. } in views() {
+            let (members, machines) = (plain(&view.members), view.machines.clone());
+            let rest = PartitionEntry::default();
+            map.table.insert(
+                partition,
+                PartitionEntry { members, reported, replicas, machines, preferred, bytes, ..rest },
+            );
         }
+        map
     }
 
     /// The map's version, which rises with every change. It is not an index of the core's log.
@@ -336,61 +330,9 @@ impl PartitionMap {
         self.orders.iter().map(|(partition, order)| (*partition, order))
     }
 
-    /// Returns the marks of a node.
-    pub fn marks(&self, node: NodeId) -> Option<&NodeMarks> {
-        self.nodes.get(&node)
-    }
-
-    /// Returns all nodes that have marks.
-    pub fn marked(&self) -> impl Iterator<Item = (NodeId, &NodeMarks)> {
-        self.nodes.iter().map(|(node, marks)| (*node, marks))
-    }
-
-    /// Whether the node is drained, leaving or gone, and so should hold nothing.
-    pub fn is_drained(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|marks| marks.drained || marks.leaves) || self.is_gone(node)
-    }
-
-    /// Whether the node leaves the cluster, or has left it.
-    pub fn leaves(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|marks| marks.leaves) || self.is_gone(node)
-    }
-
-    /// Returns the data directory that was admitted for a node, or `None` for its directory at bootstrap.
-    pub fn directory(&self, node: NodeId) -> Option<Incarnation> {
-        self.register.directory(node)
-    }
-
     /// The rights and quotas of clients.
     pub fn access(&self) -> &Access {
         &self.access
-    }
-
-    /// The data directories and addresses of the nodes.
-    pub fn register(&self) -> &Register {
-        &self.register
-    }
-
-    /// The statement of a node, as it is recorded.
-    pub fn statement(&self, node: NodeId) -> Option<Statement> {
-        let RegisteredNode { number, address, key, .. } = self.register.get(node)?;
-        let zone = self.marks(node).map(|marks| marks.zone.clone()).unwrap_or_default();
-        Some(Statement { number: *number, address: address.clone(), zone, key: *key })
-    }
-
-    /// Returns the statement that [`Command::Record`] would store, or `None` if it would change nothing.
-    pub fn news(
-        &self,
-        &DirectoryStatement { node, incarnation, joined, ref statement }: &DirectoryStatement,
-    ) -> Option<Statement> {
-        statement
-            .after(self.statement(node).as_ref())
-            .filter(|_| self.register.takes(node, incarnation, joined))
-    }
-
-    /// Nodes that were admitted, and are no members of the core yet.
-    pub fn joining(&self) -> impl Iterator<Item = NodeId> {
-        self.joining.iter().copied()
     }
 
     /// Whether a member is on a data directory that another one has replaced.
@@ -398,42 +340,19 @@ impl PartitionMap {
         members.has(node) && members.directory(node) != directory_tag(self.directory(node))
     }
 
-    /// For each of these nodes, how many of the nodes before it are in its zone. A node without a zone shares none.
-    fn zone_mates(&self, nodes: &[NodeId]) -> impl Iterator<Item = usize> {
-        let zone =
-            |node: &NodeId| self.marks(*node).map(|marks| &*marks.zone).filter(|zone| !zone.is_empty());
-        let zones: Vec<&str> = nodes.iter().filter_map(zone).collect();
-        (0..zones.len()).map(move |at| zones[..at].iter().filter(|other| **other == zones[at]).count())
-    }
-
-    /// Pairs of these nodes that share a zone. The number is lowest when the nodes are spread evenly over the zones.
-    pub(crate) fn zone_pairs(&self, nodes: &[NodeId]) -> usize {
-        self.zone_mates(nodes).sum()
-    }
-
-    /// Whether a majority of these voters is left without any one zone.
-    pub(crate) fn survives_zone_loss(&self, voters: &[NodeId]) -> bool {
-        2 * (self.zone_mates(voters).max().unwrap_or(0) + 1) < voters.len()
-    }
-
     /// Whether a partition feeds a state machine, and the node is known to run none for it.
     pub fn is_plain(&self, partition: PartitionId, node: NodeId) -> bool {
         self.held(partition).is_some_and(|held| held.machines.is_plain(node))
     }
 
-    /// Whether the node has left the cluster.
-    pub fn is_gone(&self, node: NodeId) -> bool {
-        self.gone.contains(&node)
+    /// The settings of the cluster.
+    pub fn settings(&self) -> ClusterSettings {
+        self.settings
     }
 
-    /// Whether the disk of a node is full.
-    pub fn is_full(&self, node: NodeId) -> bool {
-        self.full.contains(&node)
-    }
-
-    /// Nodes whose disks are full, in ascending order.
-    pub fn full(&self) -> impl Iterator<Item = NodeId> {
-        self.full.iter().copied()
+    /// The partitions that prefer a node as their leader.
+    pub(crate) fn preferences(&self, node: NodeId) -> Option<&ShardCounts> {
+        self.table.preferences(node)
     }
 
     /// Whether partitions move only off drained nodes.
@@ -443,7 +362,7 @@ impl PartitionMap {
 
     /// Whether the node is a current or desired member of any partition.
     pub fn holds(&self, node: NodeId) -> bool {
-        self.table.load(node).replicas > 0 || self.orders.values().any(|order| order.names(node))
+        self.table.replicas(node).is_some() || self.orders.values().any(|order| order.names(node))
     }
 
     /// Carries out a command.
@@ -529,31 +448,45 @@ impl PartitionMap {
                 }
                 changed
             }
-            Command::Drain { node, drained } => {
-                // Ending a drain also cancels a removal.
-                let drain = |marks: &mut NodeMarks| {
-                    (marks.drained, marks.leaves, marks.forced) =
-                        (drained, marks.leaves && drained, marks.forced && drained);
-                };
-                self.mark(node, drain)?
-            }
+            Command::Drain { node, drained } => self.drain(node, drained)?,
             Command::Remove { node, force } => {
-                let changed = self.mark(node, |marks| (marks.leaves, marks.forced) = (true, force))?;
+                let changed = self.mark(node, |entry| (entry.leaves, entry.forced) = (true, force))?;
                 self.joining.remove(&node) || changed
             }
+            Command::Maintain { nodes, time_ms } => self.maintain(&nodes, time_ms)?,
+            Command::Absent(nodes) => self.count_absences(&nodes),
+            Command::Set { heal_after_ms, disk_high_percent } => {
+                self.set(heal_after_ms, disk_high_percent)?
+            }
+            Command::Refuse { partition, order, node } => self.refuse(partition, order, node)?,
+            Command::Prefer(leaders) => change_each(leaders, |(partition, node)| {
+                self.change_entry(partition, node, |held| &mut held.preferred)
+            }),
+            Command::ReportSizes(sizes) => change_each(sizes, |(partition, bytes)| {
+                self.change_entry(partition, bytes, |held| &mut held.bytes)
+            }),
             Command::Cancel(partition) => self.cancel(partition)?,
             Command::Move { partition, from, to } => self.move_replica(partition, from, to)?,
             Command::Freeze(frozen) => std::mem::replace(&mut self.frozen, frozen) != frozen,
-            Command::ReportDisk { node, full: true } => {
-                self.full.len() < MARKED_MAX && self.full.insert(node)
-            }
-            Command::ReportDisk { node, full: false } => self.full.remove(&node),
+            Command::ReportDisk { node, report } => self.report_disk(node, report),
             _ => false, // not a command for the map
         };
         if changed {
             self.version += 1;
         }
         Ok(Outcome::Done { version: self.version })
+    }
+
+    /// Sets one field of a partition's entry. Returns whether the map changed.
+    fn change_entry<T: PartialEq + Copy>(
+        &mut self,
+        partition: PartitionId,
+        value: T,
+        field: fn(&mut PartitionEntry) -> &mut T,
+    ) -> bool {
+        let mut changed = false;
+        self.table.change(partition, |held| changed = std::mem::replace(field(held), value) != value);
+        changed
     }
 
     /// Applies a leader's report of its partition's members. Returns whether the map changed.
@@ -563,9 +496,11 @@ impl PartitionMap {
         if !newer || !members.are_possible() {
             return false;
         }
-        if self.orders.get(&partition).is_some_and(|order| order.ends(&held.members, &members)) {
+        let (before, bytes) = (held.members.clone(), held.bytes);
+        if self.orders.get(&partition).is_some_and(|order| order.ends(&before, &members)) {
             self.orders.remove(&partition);
         }
+        self.count_moved(&before, &members, bytes);
         let moves = self.orders.contains_key(&partition);
         self.table.change(partition, |held| {
             (held.members, held.reported) = (members, true);
@@ -592,7 +527,11 @@ impl PartitionMap {
         let Some(held) = self.held(partition) else { return false };
         let before = self.orders.get(&partition).map(|order| order.number);
         // The state that the plan was based on may have changed since.
-        if !held.reported || held.members.at != after || before != replaces {
+        if !held.reported
+            || held.members.at != after
+            || before != replaces
+            || self.new_host_mates(&held.members.voters, &voters).is_some()
+        {
             return false;
         }
         let from = held.members.clone();
@@ -672,7 +611,7 @@ impl PartitionMap {
             return refused(format!("node {to} has a replica of partition {partition} already"));
         }
         if self.is_drained(to) {
-            return refused(format!("node {to} is drained"));
+            return refused(format!("node {to} is drained, or has failed"));
         }
         if held.machines.is_loss(from, to) {
             return refused(format!(
@@ -682,88 +621,22 @@ impl PartitionMap {
         if self.is_full(to) && !held.members.has(to) {
             return refused(format!("the disk of node {to} is full: free space there first"));
         }
-        let voters = held.members.voters.iter().copied().filter(|node| *node != from).chain([to]).collect();
+        let lacks_room =
+            self.disk(to).is_some() && Room::of(self).left(to, DiskMark::High) < Some(held.bytes);
+        if lacks_room && !held.members.has(to) {
+            return refused(format!(
+                "partition {partition} would fill the disk of node {to} above {} %: free space there, or raise the mark with `tidelog cluster set --disk-high`",
+                self.settings.disk_high_percent
+            ));
+        }
+        let voters =
+            Vec::from_iter(held.members.voters.iter().copied().filter(|node| *node != from).chain([to]));
+        if let Some(mates) = self.new_host_mates(&held.members.voters, &voters) {
+            return refused(format!("partition {partition} cannot have both: {mates}"));
+        }
         let learners = held.members.learners.iter().copied().filter(|node| *node != to).collect();
         self.begin(partition, held.members, (voters, learners), Reason::Operator);
         Ok(true)
-    }
-
-    /// Changes a node's marks. A node without marks is dropped from the table.
-    fn mark(&mut self, node: NodeId, change: impl FnOnce(&mut NodeMarks)) -> Result<bool, Outcome> {
-        let before = self.nodes.get(&node).cloned().unwrap_or_default();
-        let mut after = before.clone();
-        change(&mut after);
-        if node == NodeId(0) {
-            return Err(Outcome::Refused("no node has the id 0".into()));
-        }
-        if after == NodeMarks::default() {
-            self.nodes.remove(&node);
-        } else if self.nodes.len() >= MARKED_MAX && !self.nodes.contains_key(&node) {
-            return Err(Outcome::Refused(format!("{MARKED_MAX} nodes have marks, and there can be no more")));
-        } else {
-            self.nodes.insert(node, after.clone());
-        }
-        Ok(before != after)
-    }
-
-    /// Stores a node's data directory and statement.
-    fn record(
-        &mut self,
-        DirectoryStatement { node, incarnation, joined, statement }: DirectoryStatement,
-    ) -> Result<(), Outcome> {
-        let Statement { number, address, zone, key } = statement;
-        if zone.len() > ZONE_BYTES_MAX {
-            return Err(Outcome::Refused(format!("a zone's name has at most {ZONE_BYTES_MAX} bytes")));
-        }
-        if !self.register.has_room_for(node) {
-            return Err(Outcome::Refused("the register of nodes is full".into()));
-        }
-        self.mark(node, |marks| marks.zone = zone)?;
-        self.register.put(node, RegisteredNode { incarnation, joined, left: false, number, address, key });
-        Ok(())
-    }
-
-    /// Admits a node with this data directory. This cancels a pending removal.
-    fn admit(&mut self, stated: DirectoryStatement, replaces: Option<Incarnation>) -> Result<(), Outcome> {
-        let DirectoryStatement { node, incarnation, joined, .. } = stated;
-        let before = self.register.get(node).map(|it| it.incarnation);
-        let is_same = before == Some(incarnation);
-        // A command that was delayed must not expel a directory that was admitted since.
-        if !is_same && before != replaces || self.register.is_replaced(node, incarnation, joined) {
-            return Err(Outcome::Refused(format!(
-                "another data directory of node {node} was admitted meanwhile"
-            )));
-        }
-        if incarnation == Incarnation(0) || self.joining.len() >= MARKED_MAX {
-            return Err(Outcome::Refused(format!(
-                "node {node} names no data directory, or too many nodes are joining"
-            )));
-        }
-        let held = self.statement(node).filter(|_| is_same);
-        let statement = stated.statement.after(held.as_ref()).or(held).unwrap_or(stated.statement);
-        self.record(DirectoryStatement { node, incarnation, joined, statement })?;
-        self.mark(node, |marks| (marks.leaves, marks.forced) = (false, false))?;
-        self.joining.insert(node);
-        self.gone.remove(&node);
-        Ok(())
-    }
-
-    /// Records that a leaving node has left the core. Returns whether the map changed.
-    fn leave(&mut self, node: NodeId) -> bool {
-        let leaves = self.nodes.get(&node).is_some_and(|marks| marks.leaves);
-        // The node may have got a replica since the leader checked.
-        if !leaves || self.holds(node) {
-            return false;
-        }
-        self.nodes.remove(&node);
-        self.full.remove(&node);
-        self.register.leave(node);
-        // The register is bounded, so the set is too. Operators can remove ids that no node ever had.
-        if self.gone.len() >= MARKED_MAX {
-            self.gone.retain(|gone| self.register.get(*gone).is_some());
-        }
-        self.gone.insert(node);
-        true
     }
 }
 
@@ -792,10 +665,10 @@ mod tests {
     fn removals_of_unknown_ids_do_not_fill_the_map() {
         let mut map = map();
         crate::register::tests::set_zone(&mut map, NodeId(4), "a");
-        for node in (4..3 * MARKED_MAX as u64).map(NodeId) {
+        for node in (4..3 * nodes::NODES_MAX as u64).map(NodeId) {
             map.apply(Command::Remove { node, force: false });
             map.apply(Command::Left(node));
-            assert!(map.is_gone(node) && map.is_gone(NodeId(4)) && map.gone.len() <= MARKED_MAX);
+            assert!(map.is_gone(node) && map.is_gone(NodeId(4)) && map.gone.len() <= nodes::NODES_MAX);
         }
     }
 
@@ -947,7 +820,7 @@ mod tests {
             map.apply(Command::Report(vec![(partition, members(9, &[1, 2, 4], &[]))]));
         }
         map.apply(Command::Left(NodeId(3)));
-        assert!(map.is_gone(NodeId(3)) && map.marks(NodeId(3)).is_none());
+        assert!(map.is_gone(NodeId(3)) && map.node(NodeId(3)).is_none());
         map.apply(crate::register::tests::admission(&map, NodeId(3), None));
         assert!(!map.is_gone(NodeId(3)) && map.joining().eq([NodeId(3)]));
     }
@@ -957,7 +830,7 @@ mod tests {
         let mut map = map();
         map.apply(Command::Remove { node: NodeId(3), force: false });
         map.apply(Command::Drain { node: NodeId(3), drained: false });
-        assert!(map.marks(NodeId(3)).is_none(), "nothing is said of it any more");
+        assert!(map.node(NodeId(3)).is_none(), "nothing is said of it any more");
         assert!(matches!(map.apply(Command::Remove { node: NodeId(0), force: false }), Outcome::Refused(_)));
     }
 }

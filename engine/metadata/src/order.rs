@@ -37,7 +37,7 @@ pub enum Reason {
     Missing,
     /// Two of its replicas are in one zone.
     Zones,
-    /// Other nodes hold fewer partitions.
+    /// Other shards hold fewer partitions.
     Load,
     /// The previous move was cancelled or could not be finished, so the members stay as they were.
     Cancelled,
@@ -49,6 +49,12 @@ pub enum Reason {
     Surplus,
     /// This node runs no state machine for the partition.
     Plain(NodeId),
+    /// This node was away for `heal-after`.
+    Failed(NodeId),
+    /// The disk of this node is above `disk-high`.
+    Crowded(NodeId),
+    /// Two of its voters are on one host.
+    Hosts,
 }
 
 impl core::fmt::Display for Reason {
@@ -57,7 +63,10 @@ impl core::fmt::Display for Reason {
             Reason::Drained(node) => write!(f, "node {node} is drained"),
             Reason::Missing => f.write_str("the partition has too few replicas"),
             Reason::Zones => f.write_str("two replicas are in one zone"),
-            Reason::Load => f.write_str("other nodes hold fewer partitions"),
+            Reason::Load => f.write_str("other shards hold fewer partitions"),
+            Reason::Failed(node) => write!(f, "node {node} has failed"),
+            Reason::Crowded(node) => write!(f, "the disk of node {node} is nearly full"),
+            Reason::Hosts => f.write_str("two replicas are on one host"),
             Reason::Cancelled => f.write_str("the move is taken back"),
             Reason::Operator => f.write_str("an operator wants it"),
             Reason::Replaced(node) => write!(f, "node {node} has a new data directory"),

@@ -3,7 +3,9 @@
 use crate::access::Account;
 use crate::catalog::LogInfo;
 use crate::command::ITEMS_MAX;
+use crate::disks::Disk;
 use crate::groups::Task;
+use crate::healing::{ClusterSettings, Standing};
 use crate::history::{self, Change};
 use crate::ids::PartitionLifecycle;
 use crate::keys::{Keys, Value};
@@ -11,6 +13,7 @@ use crate::leases::{Claim, Lease, Leases};
 use crate::machines::Machines;
 use crate::map::{Members, PartitionMap};
 use crate::order::{Order, Reason};
+use crate::register::Site;
 use serde::{Deserialize, Serialize};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{LogId, NodeId, PartitionId, PrincipalId, ResourceId};
@@ -25,7 +28,7 @@ const PENDING_NAMED_MAX: usize = 64;
 pub enum Query {
     /// The partitions from this one on.
     Partitions(PartitionId),
-    /// The marks of nodes, from this node on.
+    /// The nodes, from this node on.
     Nodes(NodeId),
     /// A key of the key space.
     Get(Vec<u8>),
@@ -97,10 +100,12 @@ pub enum Answer {
     Nodes {
         /// The version of the map.
         version: u64,
-        /// The nodes that have marks, in ascending order.
+        /// The nodes, in ascending order.
         nodes: Vec<NodeView>,
         /// The first node of the next answer.
         next: Option<NodeId>,
+        /// The settings of the cluster.
+        settings: ClusterSettings,
     },
     /// Some keys.
     Keys {
@@ -196,6 +201,10 @@ pub struct NodeProgress {
     /// The number of partitions that still have its lost data directory as a member, or whose new replica has no vote
     /// yet.
     pub lost: u64,
+    /// Bytes of the partitions that `holds` counts.
+    pub holds_bytes: u64,
+    /// Bytes of the partitions that `lost` counts.
+    pub lost_bytes: u64,
 }
 
 impl NodeProgress {
@@ -203,10 +212,15 @@ impl NodeProgress {
         let mut progress = NodeProgress { version: map.version(), ..NodeProgress::default() };
         for (partition, held) in map.all() {
             let order = map.order(partition);
-            progress.holds +=
-                u64::from(held.members.has(node) || order.is_some_and(|order| order.names(node)));
+            if held.members.has(node) || order.is_some_and(|order| order.names(node)) {
+                progress.holds += 1;
+                progress.holds_bytes = progress.holds_bytes.saturating_add(held.bytes);
+            }
             let renews = order.is_some_and(|order| order.reason == Reason::Replaced(node));
-            progress.lost += u64::from(renews || map.is_lost(&held.members, node));
+            if renews || map.is_lost(&held.members, node) {
+                progress.lost += 1;
+                progress.lost_bytes = progress.lost_bytes.saturating_add(held.bytes);
+            }
         }
         progress
     }
@@ -266,6 +280,10 @@ pub struct PartitionView {
     pub order: Option<Order>,
     /// Its state machines.
     pub machines: Machines,
+    /// The voter that should lead it.
+    pub preferred: NodeId,
+    /// Bytes of its log, to an eighth or to 1 MiB. The leaders of a single node do not report them.
+    pub bytes: u64,
 }
 
 /// A node in an answer.
@@ -273,12 +291,16 @@ pub struct PartitionView {
 pub struct NodeView {
     /// The node.
     pub node: NodeId,
-    /// The node's zone. Empty if it has none.
-    pub zone: String,
-    /// Whether the node is drained.
+    /// Its zone, its host and its shards.
+    pub site: Site,
+    /// Whether an operator has drained it.
     pub drained: bool,
     /// Whether the node is leaving the cluster.
     pub leaves: bool,
+    /// Its absences and its maintenance.
+    pub standing: Standing,
+    /// Its disk, once it has reported that.
+    pub disk: Option<Disk>,
 }
 
 impl Query {
@@ -417,20 +439,24 @@ pub(crate) fn answer(map: &PartitionMap, space: &Keys, leases: &Leases, query: &
                 reported: held.reported,
                 order: map.order(partition).cloned(),
                 machines: held.machines.clone(),
+                preferred: held.preferred,
+                bytes: held.bytes,
             });
             let (partitions, next) = fitting(views);
             let next = next.map(|view| view.partition);
             Answer::Partitions { version, partitions, next, frozen: map.is_frozen() }
         }
         &Query::Nodes(first) => {
-            let views = map.marked().filter(|(node, _)| *node >= first).map(|(node, marks)| NodeView {
+            let views = map.nodes().filter(|(node, _)| *node >= first).map(|(node, entry)| NodeView {
                 node,
-                zone: marks.zone.clone(),
-                drained: marks.drained,
-                leaves: marks.leaves,
+                site: entry.site.clone(),
+                drained: entry.drained,
+                leaves: entry.leaves,
+                standing: entry.standing,
+                disk: entry.disk,
             });
             let (nodes, next) = fitting(views);
-            Answer::Nodes { version, nodes, next: next.map(|view| view.node) }
+            Answer::Nodes { version, nodes, next: next.map(|view| view.node), settings: map.settings() }
         }
     })
 }

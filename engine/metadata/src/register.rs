@@ -7,12 +7,31 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
+use tidelog_types::limits::{SHARDS_MAX, ZONE_BYTES_MAX};
 use tidelog_types::{Address, DirectoryKey, Incarnation, NodeId};
 
 /// Most nodes in the register. Nodes that have left make room for others.
 const NODES_MAX: usize = 1024;
 /// Most replaced directories that are remembered.
 const REPLACED_MAX: usize = 1024;
+
+/// The facts about a node by which replicas are placed.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Site {
+    /// The failure domain, such as a rack or a building. If it is empty, the node shares no zone.
+    pub zone: String,
+    /// The machine that the node runs on. If it is empty, the node shares no host.
+    pub host: String,
+    /// The number of its shards, or 0 if that is not known.
+    pub shards: u32,
+}
+
+impl Site {
+    /// Whether a decoded value is within its bounds.
+    pub fn is_valid(&self) -> bool {
+        self.zone.len().max(self.host.len()) <= ZONE_BYTES_MAX && self.shards <= SHARDS_MAX
+    }
+}
 
 /// A node's statement about itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -21,8 +40,8 @@ pub struct Statement {
     pub number: u64,
     /// The address of its shard 0, for peers and clients.
     pub address: Address,
-    /// The node's zone. If it is empty, the node shares no zone.
-    pub zone: String,
+    /// Its zone, its host and its shards.
+    pub site: Site,
     /// The key with which its data directory proves itself over TLS, or `None` if the node has no certificate.
     pub key: Option<DirectoryKey>,
 }
@@ -46,7 +65,7 @@ impl Statement {
     }
 }
 
-/// A node in the register. The zone of its statement is among its [marks](crate::NodeMarks).
+/// A node in the register. The site of its statement is in its [entry of the map](crate::NodeEntry).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RegisteredNode {
     /// Its data directory.
@@ -152,8 +171,8 @@ pub(crate) mod tests {
     const NODE: NodeId = NodeId(4);
 
     fn stated(incarnation: u64, number: u64, port: u16) -> DirectoryStatement {
-        let statement =
-            Statement { number, address: format!("db:{port}").parse().unwrap(), zone: "a".into(), key: None };
+        let site = Site { zone: "a".into(), ..Site::default() };
+        let statement = Statement { number, address: format!("db:{port}").parse().unwrap(), site, key: None };
         DirectoryStatement { node: NODE, incarnation: Incarnation(incarnation), joined: true, statement }
     }
 
@@ -162,8 +181,17 @@ pub(crate) mod tests {
         map.apply(in_zone(map, node, zone));
     }
 
+    pub(crate) fn set_site(map: &mut PartitionMap, node: NodeId, site: Site) {
+        map.apply(at_site(map, node, site));
+    }
+
     /// Returns the command that `set_zone` applies.
     pub(crate) fn in_zone(map: &PartitionMap, node: NodeId, zone: &str) -> Command {
+        let site = map.node(node).map(|entry| entry.site.clone()).unwrap_or_default();
+        at_site(map, node, Site { zone: zone.into(), ..site })
+    }
+
+    fn at_site(map: &PartitionMap, node: NodeId, site: Site) -> Command {
         let (incarnation, joined) =
             map.register().get(node).map_or((Incarnation(1), false), |it| (it.incarnation, it.joined));
         let held = map.statement(node).unwrap_or(stated(1, 1, 1).statement);
@@ -171,7 +199,7 @@ pub(crate) mod tests {
             node,
             incarnation,
             joined,
-            statement: Statement { zone: zone.into(), ..held },
+            statement: Statement { site, ..held },
         }])
     }
 
@@ -179,7 +207,7 @@ pub(crate) mod tests {
     pub(crate) fn admission(map: &PartitionMap, node: NodeId, directory: Option<u64>) -> Command {
         let mut stated =
             DirectoryStatement { node, joined: directory.is_some(), ..stated(directory.unwrap_or(1), 1, 1) };
-        stated.statement.zone.clear();
+        stated.statement.site = Site::default();
         Command::Admit { stated, replaces: map.register().get(node).map(|it| it.incarnation) }
     }
 
@@ -201,7 +229,7 @@ pub(crate) mod tests {
         };
         assert_eq!(record(&mut map, stated(7, 5, 50)), None, "it is not admitted");
         assert!(admit(&mut map, stated(7, 5, 50), 0));
-        assert_eq!(map.marks(NODE).unwrap().zone, "a", "the zone comes with the admission");
+        assert_eq!(map.zone(NODE), Some("a"), "the zone comes with the admission");
         assert_eq!(record(&mut map, stated(7, 6, 40)), Some((6, 40)), "the order of addresses is no matter");
         assert_eq!(record(&mut map, stated(7, 5, 50)), Some((6, 40)));
         assert_eq!(record(&mut map, stated(8, 9, 60)), Some((6, 40)));

@@ -1,7 +1,10 @@
 //! Needed membership changes that the planner cannot advance. Each waits without a time limit.
 
+use crate::disks::DiskMark;
+use crate::healing::Brake;
 use crate::map::PartitionMap;
 use crate::order::Reason;
+use crate::places::{Places, Vacancy};
 use crate::plan::PlacementNode;
 use crate::table::PartitionEntry;
 use std::collections::BTreeMap;
@@ -10,7 +13,7 @@ use tidelog_types::{NodeId, PartitionId};
 /// A reason why partitions do not have their desired members.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Stall {
-    /// No other node is up, undrained and has room for the replicas of this drained node.
+    /// No node on a free host is up, undrained and has room for the replicas of this drained or failed node.
     NoPlace(NodeId),
     /// The nodes that could take the replicas of this drained node run no state machine for them.
     NoMachine(NodeId),
@@ -24,6 +27,12 @@ pub enum Stall {
     Full(NodeId),
     /// Partitions need a change, but no leader has ever reported their members.
     Unreported,
+    /// This node stays away, and a brake keeps its replicas from moving.
+    Unhealed(NodeId, Brake),
+    /// Two voters are on one host, and no node can take one of them.
+    SharedHost,
+    /// The disk of this node is above `disk-high`, and no other node has room for its replicas.
+    Crowded(NodeId),
 }
 
 /// Returns all stalls, each with the first affected partition and the number of affected partitions.
@@ -32,8 +41,7 @@ pub fn stalls(
     sites: &BTreeMap<NodeId, PlacementNode>,
 ) -> BTreeMap<Stall, (PartitionId, usize)> {
     let is_up = |node: NodeId| sites.get(&node).is_some_and(|site| site.is_up);
-    let open: Vec<NodeId> =
-        sites.keys().copied().filter(|node| is_up(*node) && !map.is_drained(*node)).collect();
+    let places = Places::new(map, sites);
     let stall_of = |partition, held: &PartitionEntry| {
         let now = &held.members;
         if let Some(order) = map.order(partition) {
@@ -44,27 +52,48 @@ pub fn stalls(
         }
         let lost = now.all().find(|node| map.is_lost(now, *node) && !map.is_drained(*node));
         let leaver = now.voters.iter().copied().find(|node| map.is_drained(*node));
-        let is_place =
-            |node: &&NodeId| !now.voters.contains(node) && (now.has(**node) || !map.is_full(**node));
-        let places = || open.iter().filter(is_place);
-        let has_place = || places().next().is_some();
-        let learners = || now.learners.iter().copied().filter(|node| !map.is_drained(*node));
+        let vacancy = |from| Vacancy { held, from, mark: DiskMark::Refill };
+        let has_place = |from| places.all(vacancy(from)).next().is_some();
+        let lacks_machine = |from| {
+            let mut able = places.open.iter().filter(|to| places.can_store(vacancy(from), **to)).peekable();
+            able.peek().is_some() && able.all(|to| !places.can_hold(vacancy(from), *to))
+        };
+        let is_learner = |node: &NodeId| !map.is_drained(*node) && places.is_apart(vacancy(None), *node);
+        let learners = || now.learners.iter().copied().filter(is_learner);
+        let voters = || now.voters.iter().copied();
+        let mates = || voters().filter(|one| voters().any(|other| map.share_host(*one, other)));
+        let unhealed = || voters().find_map(|node| Some(Stall::Unhealed(node, map.standing(node).brake?)));
         match (lost, leaver) {
             _ if !held.reported => lost.or(leaver).map(|_| Stall::Unreported),
             (Some(node), _) if !is_up(node) => Some(Stall::Away(node)),
-            (_, Some(node)) if !has_place() => Some(Stall::NoPlace(node)),
-            (_, Some(node)) if places().all(|to| held.machines.is_loss(node, *to)) => {
-                Some(Stall::NoMachine(node))
+            (_, Some(node)) if lacks_machine(leaver) => Some(Stall::NoMachine(node)),
+            (_, Some(node)) if !has_place(leaver) => Some(Stall::NoPlace(node)),
+            _ if !held.lacks_voters() => {
+                let is_stuck =
+                    mates().next().is_some() && (map.is_frozen() || !mates().any(|it| has_place(Some(it))));
+                is_stuck.then_some(Stall::SharedHost).or_else(unhealed)
             }
-            _ if !held.lacks_voters() => None,
             _ if map.is_frozen() => Some(Stall::Frozen),
             _ if learners().any(is_up) => None,
-            _ => learners().next().map(Stall::Away).or_else(|| (!has_place()).then_some(Stall::TooFewNodes)),
+            _ => learners()
+                .next()
+                .map(Stall::Away)
+                .or_else(|| (!has_place(None)).then_some(Stall::TooFewNodes)),
         }
     };
     let mut stalls = BTreeMap::new();
     for (partition, stall) in map.all().filter_map(|(id, held)| Some((id, stall_of(id, held)?))) {
         stalls.entry(stall).or_insert((partition, 0)).1 += 1;
+    }
+    for node in places.open.iter().copied().filter(|node| places.room.must_shed(*node)) {
+        let own = || map.all().filter(|(_, held)| held.members.voters.contains(&node) && held.bytes > 0);
+        let can_leave = |(_, held): (PartitionId, &PartitionEntry)| {
+            let vacancy = Vacancy { held, from: Some(node), mark: DiskMark::Refill };
+            !map.is_frozen() && places.all(vacancy).any(|to| places.keeps_spread(vacancy, to))
+        };
+        if let Some((first, _)) = own().next().filter(|_| !own().any(can_leave)) {
+            stalls.insert(Stall::Crowded(node), (first, own().count()));
+        }
     }
     stalls
 }

@@ -1,6 +1,7 @@
 //! The table of live partitions, and the load that they put on each node.
 
 use crate::leases::era_of;
+use crate::loads::ShardCounts;
 use crate::machines::{MachineReport, Machines};
 use crate::map::{Members, directory_tag};
 use crate::pages::PagedMap;
@@ -17,7 +18,7 @@ pub struct PartitionEntry {
     pub number: u32,
     /// The version of the map that created it, or 0 if a recovery has lost its creation.
     pub since: u64,
-    /// The data directories of its initial replicas, the preferred leader first. The incarnation 0 stands for the
+    /// The data directories of its initial replicas, the first leader first. The incarnation 0 stands for the
     /// directory with which a node took part in the bootstrap.
     pub initial: Vec<(NodeId, Incarnation)>,
     /// The wanted number of voters.
@@ -30,6 +31,10 @@ pub struct PartitionEntry {
     pub reported: bool,
     /// Whether it has yet to report the log's settings, or its deletion.
     pub pending: bool,
+    /// The voter that should lead it. It may be no voter for a moment after a move.
+    pub preferred: NodeId,
+    /// Bytes of its log, as its leader has last reported them.
+    pub bytes: u64,
     /// Its state machines.
     pub machines: Machines,
     /// The eras in which the catalog last had the partition's settings, or newer ones.
@@ -74,6 +79,8 @@ impl PartitionEntry {
             log,
             number,
             since,
+            preferred: initial.first().map(|(node, _)| *node).unwrap_or_default(),
+            bytes: 0,
             initial,
             replicas,
             shrinks: false,
@@ -89,11 +96,6 @@ impl PartitionEntry {
     /// bootstrap. A replica that was removed before it began is not begun.
     pub fn begins_on(&self, node: NodeId, directory: Incarnation) -> bool {
         self.initial.contains(&(node, directory)) && self.members.has(node)
-    }
-
-    /// The node that was chosen as its first leader.
-    pub fn preferred(&self) -> Option<NodeId> {
-        self.initial.first().map(|(node, _)| *node)
     }
 
     /// Whether a node's report would change this entry. Only members speak about replicas.
@@ -122,13 +124,33 @@ fn tag_of(directory: Incarnation) -> u32 {
     directory_tag(Some(directory).filter(|it| *it != Incarnation(0)))
 }
 
-/// A node's share of the partitions.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct NodeLoad {
-    /// Partitions of which it is a member.
-    pub(crate) replicas: u32,
-    /// Those of them that prefer it as their leader.
-    pub(crate) preferred: u32,
+/// A count for each shard of each node. No node has only zeros.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct NodeCounts(BTreeMap<NodeId, ShardCounts>);
+
+/// The partitions that each shard holds, and those that it should lead.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct Tally {
+    /// The nodes with more than one shard.
+    shards: BTreeMap<NodeId, u32>,
+    replicas: NodeCounts,
+    preferences: NodeCounts,
+}
+
+impl Tally {
+    /// Adds a partition to the counts of its members, or takes it out.
+    fn count(&mut self, partition: PartitionId, held: &PartitionEntry, step: i32) {
+        let add = |NodeCounts(all): &mut NodeCounts, node: NodeId| {
+            let shards = || ShardCounts::new(self.shards.get(&node).copied().unwrap_or(1));
+            let counts = all.entry(node).or_insert_with(shards);
+            counts.add(partition, step);
+            if counts.total() == 0 {
+                all.remove(&node);
+            }
+        };
+        held.members.all().for_each(|node| add(&mut self.replicas, node));
+        add(&mut self.preferences, held.preferred);
+    }
 }
 
 /// The live partitions. Copies share what has not changed.
@@ -136,16 +158,19 @@ pub(crate) struct NodeLoad {
 pub(crate) struct PartitionTable {
     held: PagedMap<PartitionEntry, PartitionId>,
     len: usize,
-    /// No load is zero.
-    loads: BTreeMap<NodeId, NodeLoad>,
+    tally: Tally,
 }
 
 impl PartitionTable {
-    /// Returns the table of a snapshot.
-    pub(crate) fn of(held: PagedMap<PartitionEntry, PartitionId>) -> PartitionTable {
-        let mut loads = BTreeMap::new();
-        let len = held.iter().map(|(_, held)| count(&mut loads, held, 1)).count();
-        PartitionTable { held, len, loads }
+    /// Returns the table of these partitions, on nodes with so many shards.
+    pub(crate) fn of(
+        held: PagedMap<PartitionEntry, PartitionId>,
+        shards: impl Iterator<Item = (NodeId, u32)>,
+    ) -> PartitionTable {
+        let mut tally =
+            Tally { shards: shards.filter(|(_, shards)| *shards > 1).collect(), ..Tally::default() };
+        let len = held.iter().map(|(partition, held)| tally.count(*partition, held, 1)).count();
+        PartitionTable { held, len, tally }
     }
 
     pub(crate) fn pages(&self) -> &PagedMap<PartitionEntry, PartitionId> {
@@ -156,44 +181,36 @@ impl PartitionTable {
         self.len
     }
 
-    pub(crate) fn load(&self, node: NodeId) -> NodeLoad {
-        self.loads.get(&node).copied().unwrap_or_default()
+    /// The partitions of which a node is a member, or `None` if there are none.
+    pub(crate) fn replicas(&self, node: NodeId) -> Option<&ShardCounts> {
+        self.tally.replicas.0.get(&node)
+    }
+
+    /// The partitions that prefer a node as their leader, or `None` if there are none.
+    pub(crate) fn preferences(&self, node: NodeId) -> Option<&ShardCounts> {
+        self.tally.preferences.0.get(&node)
     }
 
     /// Adds a partition, or replaces it.
     pub(crate) fn insert(&mut self, partition: PartitionId, held: PartitionEntry) {
         self.remove(partition);
-        count(&mut self.loads, &held, 1);
+        self.tally.count(partition, &held, 1);
         self.held.insert(partition, held);
         self.len += 1;
     }
 
     pub(crate) fn change(&mut self, partition: PartitionId, change: impl FnOnce(&mut PartitionEntry)) {
         self.held.change(&partition, |held| {
-            count(&mut self.loads, held, -1);
+            self.tally.count(partition, held, -1);
             change(held);
-            count(&mut self.loads, held, 1);
+            self.tally.count(partition, held, 1);
         });
     }
 
     pub(crate) fn remove(&mut self, partition: PartitionId) {
         if let Some(entry) = self.held.remove(&partition) {
-            count(&mut self.loads, &entry.1, -1);
+            self.tally.count(partition, &entry.1, -1);
             self.len -= 1;
-        }
-    }
-}
-
-/// Adds a partition to the loads of its members, or takes it out.
-fn count(loads: &mut BTreeMap<NodeId, NodeLoad>, held: &PartitionEntry, step: i32) {
-    for node in held.members.all() {
-        let load = loads.entry(node).or_default();
-        load.replicas = load.replicas.saturating_add_signed(step);
-        if held.preferred() == Some(node) {
-            load.preferred = load.preferred.saturating_add_signed(step);
-        }
-        if load.replicas == 0 {
-            loads.remove(&node);
         }
     }
 }

@@ -74,10 +74,14 @@ fn a_saved_state_comes_back() {
 fn nodes_with_full_disks_are_known() {
     let mut log = Log::new();
     let full = |log: &Log| log.0.answer(&Query::FullNodes);
-    log.apply(&Command::ReportDisk { node: NodeId(2), full: true });
+    let report = |is_full| DiskReport {
+        usage: DiskUsage { is_full, ..DiskUsage::default() },
+        ..DiskReport::default()
+    };
+    log.apply(&Command::ReportDisk { node: NodeId(2), report: report(true) });
     assert_eq!(restored(&log.0), log.0);
     assert_eq!(full(&log), Some(Answer::FullNodes(vec![NodeId(2)])));
-    log.apply(&Command::ReportDisk { node: NodeId(2), full: false });
+    log.apply(&Command::ReportDisk { node: NodeId(2), report: report(false) });
     assert_eq!(full(&log), Some(Answer::FullNodes(vec![])));
 }
 
@@ -457,7 +461,11 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
                     let statement = Statement {
                         number: numbers[2],
                         address: "db:1".parse().unwrap(),
-                        zone: "a".into(),
+                        site: Site {
+                            zone: "a".into(),
+                            host: (numbers[0] % 2).to_string(),
+                            shards: numbers[1] as u32,
+                        },
                         key: None,
                     };
                     let stated = DirectoryStatement { node, incarnation, joined, statement };
@@ -470,7 +478,29 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
             (partition(), extreme()).prop_map(|order| Command::Confirm(vec![order]))
         ],
         (node(), any::<bool>()).prop_map(|(node, drained)| Command::Drain { node, drained }),
-        (node(), any::<bool>()).prop_map(|(node, full)| Command::ReportDisk { node, full }),
+        prop_oneof![
+            (node(), [extreme(), extreme(), extreme()], any::<(u8, bool)>()).prop_map(
+                |(node, [total_bytes, size_bytes, gained], (used_percent, is_full))| {
+                    let usage = DiskUsage { total_bytes, size_bytes, used_percent, is_full };
+                    Command::ReportDisk {
+                        node,
+                        report: DiskReport { usage, includes: MovedBytes { gained, lost: gained } },
+                    }
+                }
+            ),
+            (partition(), extreme()).prop_map(|size| Command::ReportSizes(vec![size])),
+            (partition(), node()).prop_map(|leader| Command::Prefer(vec![leader])),
+            prop::collection::vec(node(), 0..3).prop_map(Command::Absent),
+            (partition(), extreme(), node()).prop_map(|(partition, order, node)| Command::Refuse {
+                partition,
+                order,
+                node
+            }),
+            (node(), extreme()).prop_map(|(node, time_ms)| Command::Maintain { nodes: vec![node], time_ms }),
+            (prop::option::of(extreme()), any::<Option<u8>>()).prop_map(
+                |(heal_after_ms, disk_high_percent)| Command::Set { heal_after_ms, disk_high_percent }
+            ),
+        ],
         partition().prop_map(Command::Cancel),
         (partition(), node(), node()).prop_map(|(partition, from, to)| Command::Move { partition, from, to }),
         (prop::option::of(extreme()), lease()).prop_map(|(expected, lease)| Command::Put {

@@ -1,7 +1,7 @@
 //! The members of the core itself.
 //!
 //! Every node of the cluster is a member of the core: the map reaches each of them by replication. Five of them vote, or
-//! three if there are fewer than five nodes that are not drained.
+//! three if fewer than five hosts have a node that is not drained. Each voter is on another host.
 //!
 //! The voters follow the rules of every other partition. A drained node gives its vote to another node, and keeps it
 //! only if there is none. The loss of one zone leaves a majority wherever that is possible, if need be with three
@@ -33,10 +33,10 @@ pub enum Presence {
     Lost,
 }
 
-/// Returns the number of voters for a core with `members` members, or `None` to keep the current number. With two
-/// nodes, a second voter would only be one more that can fail.
-pub fn voters_of(members: usize) -> Option<usize> {
-    match members {
+/// Returns the number of voters for a core on so many hosts, or `None` to keep the current number. With two
+/// hosts, a second voter would only be one more that can fail.
+pub fn voters_of(hosts: usize) -> Option<usize> {
+    match hosts {
         5.. => Some(5),
         3.. => Some(3),
         _ => None,
@@ -78,11 +78,11 @@ pub fn next_core_members(
     let members: Vec<NodeId> =
         now.voters.iter().chain(&now.learners).filter(|node| !is_free(node)).copied().collect();
     let choose = |count: usize| choose(map, now, &members, presence, count);
-    let most = voters_of(members.len()).unwrap_or(now.voters.len());
+    let most = voters_of(map.count_hosts(members.iter().copied())).unwrap_or(now.voters.len());
     let mut voters = choose(most);
     if most == 5 && map.replication() < 5 {
         let three = choose(3);
-        let undrained = members.iter().filter(|node| !map.is_drained(**node)).count();
+        let undrained = map.count_hosts(members.iter().copied().filter(|node| !map.is_drained(*node)));
         let better = undrained < 5 || !map.survives_zone_loss(&voters) && map.survives_zone_loss(&three);
         // Fewer voters, of which one is down, would be one failure closer to a halt.
         if better && (now.voters.len() <= 3 || three.iter().all(is_here)) {
@@ -107,16 +107,24 @@ fn choose(
 ) -> Vec<NodeId> {
     let is = |node: &NodeId, how| presence.get(node) == Some(&how);
     let votes = |node: &NodeId| now.voters.contains(node);
-    let can_begin = |node: &NodeId| is(node, Presence::Here) && !map.is_full(*node);
+    let can_begin =
+        |node: &NodeId| is(node, Presence::Here) && !map.is_full(*node) && !map.standing(*node).is_failed;
     let able = |node: &&NodeId| !is(node, Presence::Lost) && (votes(node) || can_begin(node));
     let mut voters: Vec<NodeId> = Vec::new();
     while voters.len() < count {
+        let mates = |node: &NodeId| voters.iter().filter(|other| map.share_host(*node, **other)).count();
         let cost = |node: &&NodeId| {
-            let zone_mates = map.zone_pairs(&[&voters[..], &[**node]].concat());
-            let unfit = (is(node, Presence::Silent), map.is_drained(**node));
+            let zone_mates = map.zone_pairs(voters.iter().copied().chain([**node]));
+            let unfit = (mates(node), is(node, Presence::Silent), map.is_drained(**node));
             (unfit, zone_mates, !votes(node), !is(node, Presence::Here), **node)
         };
-        let best = members.iter().filter(able).filter(|node| !voters.contains(node)).min_by_key(cost);
+        // Voters that have come to one host by a change of `node.host` stay until other hosts can take their votes.
+        let is_apart = |node: &&NodeId| {
+            voters.iter().all(|other| {
+                other != *node && (votes(node) && votes(other) || !map.share_host(**node, *other))
+            })
+        };
+        let best = members.iter().filter(able).filter(is_apart).min_by_key(cost);
         let Some(best) = best.copied() else { break };
         voters.push(best);
     }
@@ -185,6 +193,25 @@ mod tests {
         assert_eq!(silent, of(&[1, 2, 4, 5, 7], &[3, 6]));
         let one_zone = settle(&map, of(&[1, 2, 3], &[]), &[1, 2, 3], &[]);
         assert_eq!(one_zone, of(&[1, 2, 3], &[]), "there is no other zone");
+    }
+
+    #[test]
+    fn each_voter_is_on_another_host_and_a_sibling_takes_the_vote_of_a_silent_one() {
+        let mut map = map();
+        for node in 1..=6 {
+            let site = crate::Site { host: (node % 3).to_string(), ..Default::default() };
+            crate::register::tests::set_site(&mut map, NodeId(node), site);
+        }
+        let now = of(&[1, 2, 3], &[4, 5, 6]);
+        assert_eq!(settle(&map, now.clone(), &[], &[]), now);
+        assert_eq!(settle(&map, now.clone(), &[], &[(1, Presence::Silent)]), of(&[2, 3, 4], &[1, 5, 6]));
+        assert_eq!(settle(&map, now.clone(), &[], &[(1, Presence::Silent), (4, Presence::Silent)]), now);
+        assert_eq!(settle(&map, of(&[1, 2, 4], &[3, 5, 6]), &[], &[]), now);
+        assert_eq!(
+            settle(&map, of(&[1, 2, 4], &[5]), &[], &[]),
+            of(&[1, 2, 4], &[5]),
+            "there is no third host"
+        );
     }
 
     /// Regression: a drained node was switched off but kept its vote, so one more failure stopped the core.

@@ -101,6 +101,8 @@ pub struct ShardReport {
     pub uptime_ms: u64,
     /// Whether the node stops, is being removed from its cluster, or has been.
     pub leaves: bool,
+    /// Whether all of the shard's replicas that have leaders have caught up, at some time since the start.
+    pub has_caught_up: bool,
     /// The counters and gauges that each turn updates.
     pub metrics: Metrics,
     /// The shard's connections.
@@ -257,6 +259,8 @@ pub enum SymptomKind {
     CursorBehind,
     /// The node's certificate expires within two weeks, or has expired.
     CertificateExpires,
+    /// A partition has reached its log's quota, and refuses appends.
+    QuotaReached,
     /// A kind that only a later version knows.
     #[default]
     #[serde(other)]
@@ -265,7 +269,7 @@ pub enum SymptomKind {
 
 impl SymptomKind {
     /// The kinds that this version reports, with their names in JSON, metrics and the log.
-    pub const NAMES: [(SymptomKind, &str); 11] = [
+    pub const NAMES: [(SymptomKind, &str); 12] = [
         (SymptomKind::DiskFull, "disk_full"),
         (SymptomKind::NodeSlow, "node_slow"),
         (SymptomKind::DiskSlow, "disk_slow"),
@@ -277,6 +281,7 @@ impl SymptomKind {
         (SymptomKind::PartitionStuck, "partition_stuck"),
         (SymptomKind::CursorBehind, "cursor_behind"),
         (SymptomKind::CertificateExpires, "certificate_expires"),
+        (SymptomKind::QuotaReached, "quota_reached"),
     ];
 
     /// Its name.

@@ -70,7 +70,7 @@ impl Host {
 
 impl Routes {
     /// Most nodes in one answer.
-    pub const HOSTS_MAX: usize = 100;
+    pub const HOSTS_MAX: usize = tidelog_types::limits::NODES_MAX;
     /// Most bytes of these nodes.
     pub const HOST_BYTES_MAX: usize = 15 << 10;
     /// Most partitions in one answer.

@@ -22,6 +22,12 @@ pub struct NodeStatus {
     pub address: String,
     /// Its zone (`node.zone`). If it is empty, the node shares no zone.
     pub zone: String,
+    /// Its host (`node.host`). If it is empty, the node shares no host.
+    #[serde(default)]
+    pub host: String,
+    /// The id that its machine's kernel has drawn at boot, or nothing if that is not known.
+    #[serde(default)]
+    pub boot_id: String,
     /// Number of its shards.
     pub shards: u32,
     /// Time since the process started.
@@ -75,6 +81,12 @@ pub struct NodeStatus {
     /// Whether an operator has drained the node, so that it leads nothing that others can lead.
     #[serde(default)]
     pub drained: bool,
+    /// Whether the node is in maintenance, as far as it knows.
+    #[serde(default)]
+    pub in_maintenance: bool,
+    /// Whether the cluster has given the node up for its absences, and does not trust it again yet.
+    #[serde(default)]
+    pub has_failed: bool,
     /// How long the node will still rank behind others in elections, because its disk stalled recently.
     #[serde(default)]
     pub ranks_behind_ms: u64,
@@ -88,6 +100,10 @@ pub struct NodeStatus {
     /// measurement.
     #[serde(default)]
     pub disk_free_bytes: Option<u64>,
+    /// The part of its disk that the node needs for its replicas, in percent. Garbage counts as free, and the files of
+    /// other programs make the disk smaller. `None` before the first count.
+    #[serde(default)]
+    pub disk_used_percent: Option<u8>,
     /// Bytes that the configuration needs on that file system, including the current WAL. With less, the node takes no
     /// records, or keeps less than `retention.bytes` says.
     #[serde(default)]

@@ -5,13 +5,9 @@
 //! steady. It remains the leader where there is none. A node whose disk is full does the same until there is room.
 //!
 //! **Balancing.** After a restart, the node that came first leads everything. When no leadership has changed
-//! for `replication.balance_after`, each node counts who leads the partitions that have the same voters. All
-//! of these voters hold all of these partitions, so they count the same and find the same moves ([`level`]).
-//! Each makes the moves of its own leaderships. Counts over partitions with different voters would differ
-//! from node to node, and leaderships could go to and fro for ever. The same holds for partitions that are in one
-//! shard on this node and in several on another one. So partitions are counted together if each of their voters has
-//! all of them in one shard. The consistent core is not counted: it carries little load, and a node that leads only the
-//! core would be idle beside one that leads two partitions.
+//! for `replication.balance_after`, a shard that leads more partitions than prefer it transfers the surplus to their
+//! preferred nodes. The core's leader levels these preferences over all shards. Each transfer brings one more partition to
+//! its preferred node, so leaderships come to rest. The consistent core is not counted: it carries little load.
 //!
 //! **Moves.** A replica that is to move to another node gets no leadership, because it would only have to transfer it
 //! again. Neither does one that lacks its partition's state machine.
@@ -20,7 +16,7 @@
 //! finds a failure doubles the wait for the next one, because clients wait during a transfer that fails.
 
 use super::{NEVER, ReplicaSet, ReplicaView};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog_metadata::PartitionMap;
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId};
@@ -46,8 +42,6 @@ pub(crate) struct BalancerView<'a, S> {
     pub(crate) replicas: &'a S,
     pub(crate) map: Option<&'a PartitionMap>,
     pub(crate) is_disk_steady: bool,
-    /// Partitions whose numbers differ by a multiple of this step share a shard on each of the given nodes.
-    pub(crate) step: &'a dyn Fn(&[NodeId]) -> u64,
 }
 
 /// The part of a shard that decides which leaderships move.
@@ -214,54 +208,20 @@ impl LeaderBalancer {
         moves
     }
 
-    /// Returns the moves of this node's leaderships that balance the partitions of each set of voters.
+    /// Returns the transfers of this shard's surplus to the preferred nodes.
     fn balancing_moves(&mut self, clock: Clock, view: &BalancerView<'_, impl ReplicaSet>) -> Vec<LeaderMove> {
-        let (own, prefers) = (self.own, |id| view.map?.held(id)?.preferred());
-        let mut groups: BTreeMap<(&[NodeId], u64), VoterGroup> = BTreeMap::new();
-        let mut steps: BTreeMap<&[NodeId], u64> = BTreeMap::new();
-        for (id, replica) in view.replicas.all().filter(|(id, _)| *id != PartitionId::CORE) {
-            let voters = replica.configuration().voters();
-            let step = *steps.entry(voters).or_insert_with(|| (view.step)(voters));
-            let group = groups.entry((voters, id.get() % step)).or_default();
-            if let Some(leader) = replica.leader() {
-                *group.leads.entry(leader).or_default() += 1;
-            }
-            if replica.is_leader() && !replica.is_transferring() {
-                group.led.push(id);
-            }
-        }
-        let one_group = groups.len() == 1 && steps.values().all(|step| *step == 1);
-        let mut moves = Vec::new();
-        for ((voters, _), VoterGroup { mut leads, mut led }) in groups {
-            let able =
-                |node: &NodeId| *node == own || led.iter().any(|id| self.is_open(clock, view, (*id, *node)));
-            let able: Vec<NodeId> = voters.iter().copied().filter(able).collect();
-            let own_moves = level(&mut leads, &able).into_iter().filter(|(from, _)| *from == own);
-            for (_, to) in own_moves.take(AT_ONCE) {
-                let open = |id: &PartitionId| self.is_open(clock, view, (*id, to));
-                let first = led.iter().position(|id| prefers(*id) == Some(to) && open(id));
-                if let Some(at) = first.or_else(|| led.iter().position(open)) {
-                    moves.push((led.swap_remove(at), to));
-                }
-            }
-            // If few partitions have the same voters, it matters which node leads one more than the others. The
-            // placement's preferred leaders are balanced over all nodes. Only the first node with one more gives it
-            // away, because otherwise several could give to the same node.
-            let most = leads.values().copied().max().unwrap_or(0);
-            let first = leads.iter().find(|(_, leads)| **leads == most).map(|(node, _)| *node);
-            if one_group || first != Some(own) {
-                continue;
-            }
-            moves.extend(led.iter().find_map(|id| {
-                let to = prefers(*id).filter(|to| *to != own && able.contains(to))?;
-                let has_fewer = leads.get(&to).copied().unwrap_or(0) < most;
-                (has_fewer && self.is_open(clock, view, (*id, to))).then_some((*id, to))
-            }));
-        }
+        let all = || {
+            view.replicas.all().filter_map(|(id, replica)| Some((id, replica, view.map?.held(id)?.preferred)))
+        };
+        let led = || all().filter(|(_, replica, _)| replica.is_leader() && !replica.is_transferring());
+        let surplus =
+            led().count().saturating_sub(all().filter(|(.., preferred)| *preferred == self.own).count());
+        let wanted = led().map(|(id, _, preferred)| (id, preferred)).filter(|(_, to)| *to != self.own);
+        let moves =
+            Vec::from_iter(wanted.filter(|it| self.is_open(clock, view, *it)).take(surplus.min(AT_ONCE)));
         if moves.is_empty() {
             self.in_vain.clear(); // the next check may try the failed nodes again
         }
-        moves.truncate(AT_ONCE);
         moves
     }
 }
@@ -272,55 +232,10 @@ fn keeps_lead(map: Option<&PartitionMap>, (id, node): LeaderMove) -> bool {
         && !map.is_some_and(|map| map.is_plain(id, node))
 }
 
-/// Partitions that have the same voters.
-#[derive(Default)]
-struct VoterGroup {
-    /// The number of these partitions that each node leads.
-    leads: BTreeMap<NodeId, usize>,
-    /// The partitions that this node leads.
-    led: Vec<PartitionId>,
-}
-
-/// The moves, from node to node, after which no node leads two partitions more than one that is able to lead.
-/// `leads` is changed accordingly. Equal counts give equal moves on every node.
-fn level(leads: &mut BTreeMap<NodeId, usize>, able: &[NodeId]) -> Vec<(NodeId, NodeId)> {
-    let mut moves = Vec::new();
-    loop {
-        let most = leads.iter().map(|(node, leads)| (*leads, *node)).max();
-        let least = able.iter().map(|node| (leads.get(node).copied().unwrap_or(0), *node)).min();
-        let (Some((most, from)), Some((least, to))) = (most, least) else { return moves };
-        if most < least + 2 {
-            return moves;
-        }
-        leads.insert(from, most - 1);
-        leads.insert(to, least + 1);
-        moves.push((from, to));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::fixtures::{FakeReplica, P, at, clock, replicas};
-    use proptest::prelude::*;
-
-    fn nodes(leads: &[usize]) -> BTreeMap<NodeId, usize> {
-        (1..).map(NodeId).zip(leads.iter().copied()).collect()
-    }
-
-    #[test]
-    fn one_node_that_leads_everything_shares_it() {
-        let mut leads = nodes(&[16, 0, 0]);
-        let moves = level(&mut leads, &[1, 2, 3].map(NodeId));
-        assert_eq!((leads, moves.len()), (nodes(&[6, 5, 5]), 10));
-    }
-
-    #[test]
-    fn a_node_that_cannot_lead_gets_nothing() {
-        let mut leads = nodes(&[9, 0, 0]);
-        level(&mut leads, &[1, 3].map(NodeId));
-        assert_eq!(leads, nodes(&[5, 0, 4]));
-    }
+    use crate::control::fixtures::{Cluster, FakeReplica, P, at, clock, replicas};
 
     #[test]
     fn a_node_whose_disk_stays_full_stands_back_until_there_is_room() {
@@ -356,7 +271,7 @@ mod tests {
     }
 
     fn check(balancer: &mut LeaderBalancer, ms: u64, replicas: &impl ReplicaSet) -> Vec<LeaderMove> {
-        let view = BalancerView { replicas, map: None, is_disk_steady: true, step: &|_| 1 };
+        let view = BalancerView { replicas, map: None, is_disk_steady: true };
         let moves = balancer.check(clock(ms), &view);
         moves.iter().for_each(|transfer| balancer.note_begun(*transfer));
         moves
@@ -375,27 +290,26 @@ mod tests {
     }
 
     #[test]
-    fn leaderships_go_only_to_voters_that_can_take_them() {
-        let led =
-            replicas(vec![FakeReplica { behind: vec![NodeId(2)], ..FakeReplica::leader(&[1, 2, 3]) }; 6]);
-        let moves = check(&mut LeaderBalancer::new(NodeId(1), Duration::from_secs(1)), 0, &led);
-        assert_eq!(moves.iter().map(|(_, to)| to.0).collect::<Vec<_>>(), [3, 3, 3]);
-    }
-
-    proptest! {
-        /// There are only as many moves as necessary, and none if the counts are level, so leaderships come to rest.
-        #[test]
-        fn leaderships_are_level_after_the_moves(counts in prop::collection::vec(0usize..40, 1..8)) {
-            let before = nodes(&counts);
-            let able: Vec<NodeId> = before.keys().copied().collect();
-            let mut after = before.clone();
-            let moves = level(&mut after, &able);
-            let (most, least) = (after.values().max().unwrap(), after.values().min().unwrap());
-            prop_assert!(most - least < 2);
-            prop_assert_eq!(after.values().sum::<usize>(), counts.iter().sum::<usize>());
-            let gained: usize = after.iter().map(|(node, leads)| leads.saturating_sub(before[node])).sum();
-            prop_assert_eq!(moves.len(), gained, "no leadership moves twice");
-            prop_assert_eq!(level(&mut after, &able), []);
-        }
+    fn only_the_surplus_is_transferred_and_only_to_preferred_voters_that_can_take_it() {
+        let cluster = Cluster::new(3, &[&[1, 2, 3], &[2, 1, 3], &[3, 1, 2], &[3, 1, 2]]);
+        let targets = |first_leader, behind: &[u64]| {
+            let led = FakeReplica {
+                behind: crate::control::fixtures::ids(behind),
+                ..FakeReplica::leader(&[1, 2, 3])
+            };
+            let all = replicas([
+                FakeReplica { leader: NodeId(first_leader), ..led.clone() },
+                led.clone(),
+                led.clone(),
+                led,
+            ]);
+            let view = BalancerView { replicas: &all, map: Some(cluster.map()), is_disk_steady: true };
+            let moves = LeaderBalancer::new(NodeId(1), Duration::from_secs(1)).check(clock(0), &view);
+            Vec::from_iter(moves.into_iter().map(|(_, to)| to.0))
+        };
+        assert_eq!(
+            [targets(1, &[]), targets(1, &[2]), targets(2, &[])],
+            [vec![2, 3, 3], vec![3, 3], vec![2, 3]]
+        );
     }
 }

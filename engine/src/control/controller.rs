@@ -8,8 +8,7 @@
 //! - It reports the members of its partition until the map has them ([`MemberReporter`]).
 //! - It writes the settings and the deletion of its log into the partition, and reports them too ([`Goals`]).
 //! - Every replica reports whether it has a state machine ([`MachineReporter`]).
-//! - Shard 0 reports whether the disk of the node is full, so that the node gets no new replicas then
-//!   ([`DiskReporter`]).
+//! - Leaders report the sizes of their partitions, and shard 0 the usage of the node's disk ([`DiskReporter`]).
 //! - The core's own leader plans the next orders, and maintains the core's members ([`Planner`]). It also expires
 //!   leases that were not renewed, and assigns tasks ([`LeaseKeeper`]).
 //!
@@ -20,17 +19,19 @@ use super::goals::{Goals, GoalsDue};
 use super::lease_keeper::LeaseKeeper;
 use super::moves::Moves;
 use super::planner::Planner;
-use super::reports::{DiskReporter, MachineReporter, MemberReporter};
+use super::reports::{MachineReporter, MemberReporter};
+use super::space::DiskReporter;
 use super::{
     ClusterNodes, ControlActions, CoreView, MemberChange, NEVER, ORDERS_EVERY, REPEAT_AFTER, REPORT_AFTER,
     ReplicaSet, ReplicaView,
 };
+use crate::model::space::ShardSpace;
 use crate::model::view::ShardEvent;
 use crate::request::WaitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::ChangeRefused;
-use tidelog_metadata::{Command, Core, PartitionMap};
+use tidelog_metadata::{Command, Core, DiskUsage, PartitionMap};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 
 /// The interval at which the core's leader checks the nodes and the leases.
@@ -251,7 +252,8 @@ impl Controller {
         due.to_report.into_iter().for_each(|partition| self.members.watch(partition));
         self.orders_at = if self.moves.are_under_way() { clock.now.after(ORDERS_EVERY) } else { NEVER };
         let confirm = (!due.to_confirm.is_empty()).then_some(Command::Confirm(due.to_confirm));
-        ControlActions { changes: due.changes, commands: Vec::from_iter(confirm), to_ask: due.to_ask }
+        let commands = confirm.into_iter().chain(due.refusals).collect();
+        ControlActions { changes: due.changes, commands, to_ask: due.to_ask }
     }
 
     /// Returns the node to which a leader transfers its leadership instead of proposing a change.
@@ -289,20 +291,20 @@ impl Controller {
         report
     }
 
-    /// Tells the node whether this shard's disk is full. Returns a report of whether any shard's disk is full, if one is
-    /// due. `None` for either disk means that its state is not known.
+    /// Tells the node this shard's part of the disk, if that has changed.
+    pub(crate) fn report_space(&mut self, space: ShardSpace, shard_events: &mut Vec<ShardEvent>) {
+        shard_events.extend(self.disk.for_node(space).map(ShardEvent::Space));
+    }
+
+    /// Returns the report of the node's disk, if this shard has to make one.
     pub(crate) fn report_disk(
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
-        (shard_full, node_full): (Option<bool>, Option<bool>),
-        shard_events: &mut Vec<ShardEvent>,
+        usage: DiskUsage,
     ) -> Option<Command> {
-        if let Some(full) = self.disk.for_node(shard_full) {
-            shard_events.push(ShardEvent::Full(full));
-        }
-        let full = self.disk.for_core(now, node_full.filter(|_| self.holds_core), map.is_full(self.own))?;
-        Some(Command::ReportDisk { node: self.own, full })
+        let report = self.holds_core.then(|| self.disk.for_core(now, usage, map.disk(self.own)))??;
+        Some(Command::ReportDisk { node: self.own, report })
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) fn address(node: u64) -> Address {
 
 /// The statement of an initial member.
 pub(super) fn stated(node: u64) -> DirectoryStatement {
-    let statement = Statement { number: 1, address: address(node), zone: String::new(), key: None };
+    let statement = Statement { number: 1, address: address(node), site: Default::default(), key: None };
     DirectoryStatement { node: NodeId(node), incarnation: Incarnation(node), joined: false, statement }
 }
 
@@ -94,7 +94,8 @@ pub(super) struct FakeReplica {
     pub(super) is_stable: bool,
     /// Peers that can neither vote nor lead yet.
     pub(super) behind: Vec<NodeId>,
-    pub(super) bytes: u64,
+    /// Peers whose state machines have stopped.
+    pub(super) stopped: Vec<NodeId>,
     pub(super) attained: Goal,
 }
 
@@ -102,7 +103,14 @@ impl FakeReplica {
     pub(super) fn leader(voters: &[u64]) -> FakeReplica {
         let configuration = Configuration::new(ids(voters));
         let attained = Goal::default();
-        FakeReplica { leader: OWN, configuration, is_stable: true, behind: Vec::new(), bytes: 0, attained }
+        FakeReplica {
+            leader: OWN,
+            configuration,
+            is_stable: true,
+            behind: Vec::new(),
+            stopped: Vec::new(),
+            attained,
+        }
     }
 
     pub(super) fn with_learner(self, node: u64) -> FakeReplica {
@@ -145,8 +153,8 @@ impl ReplicaView for FakeReplica {
     fn has_caught_up(&self, node: NodeId, _: Clock) -> bool {
         !self.behind.contains(&node)
     }
-    fn bytes_to_copy(&self) -> Option<u64> {
-        Some(self.bytes)
+    fn has_stopped_machine(&self, node: NodeId, _: Clock) -> bool {
+        self.stopped.contains(&node)
     }
     fn has_machine(&self) -> bool {
         false
@@ -158,7 +166,9 @@ impl ReplicaView for FakeReplica {
         _: &PartitionMap,
         _: &dyn Fn(NodeId) -> bool,
     ) -> Result<(), ChangeRefused> {
-        Ok(())
+        let refused =
+            ChangeRefused::Copies { why: "a state machine has stopped".into(), is_retryable: false };
+        if self.stopped.is_empty() { Ok(()) } else { Err(refused) }
     }
     fn attained(&self) -> Option<Goal> {
         Some(self.attained)

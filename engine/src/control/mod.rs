@@ -7,6 +7,8 @@
 //! | `lease_keeper` | for the controller: the work of the core's leader for leases and tasks |
 //! | `moves` | for the controller: the next step of an order, at the leader of its partition |
 //! | `reports` | for the controller: the reports to the core, and their repetition |
+//! | `space` | for the controller: the reports of sizes and of the disk |
+//! | `absences` | for the planner: the nodes that were away in each interval of healing |
 //! | `stalls` | for the controller: the changes that cannot be planned, and the orders that nobody carries out |
 //! | [`LeaderBalancer`] | the leaderships that move to other nodes |
 //! | [`Admission`] | the admission of a node to the cluster |
@@ -17,6 +19,7 @@
 //! Each part owns its state. It takes the time and a read-only view (`view`), and returns its decisions as data. No
 //! part does I/O, changes a replica or knows the shard. The shard's `ControlHost` carries the decisions out.
 
+mod absences;
 mod admission;
 mod balancer;
 mod controller;
@@ -30,6 +33,7 @@ mod moves;
 mod planner;
 mod reports;
 mod routes;
+mod space;
 mod stalls;
 mod view;
 
@@ -41,6 +45,7 @@ pub(crate) use level_raise::LevelRaise;
 pub(crate) use moves::MemberChange;
 pub(crate) use planner::{CoreView, sites};
 pub(crate) use routes::{RouteCache, RouteTarget};
+pub(crate) use space::ReplicaSizes;
 pub(crate) use view::{ClusterNodes, ReplicaSet, ReplicaView};
 
 use crate::model::options::Options;

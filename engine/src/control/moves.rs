@@ -8,14 +8,11 @@ use crate::request::WaitStatus;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_consensus::{Change, ChangeRefused, JoinedNode};
-use tidelog_metadata::{Members, PartitionMap, Reason};
+use tidelog_metadata::{Command, Members, PartitionMap, Reason};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId, Position, filled};
 
-/// A log of more bytes is large, and so is one that needs a snapshot.
-const LARGE_BYTES: u64 = 1 << 20;
-/// The maximum number of large partitions that a shard copies to one node at a time. They share
-/// `replication.catch_up_rate`, and each copy must outpace its writers.
-const COPIES_PER_NODE: usize = 2;
+/// A move is given up when the state machine of its new replica has been stopped for this long.
+const STOPPED_MAX: Duration = Duration::from_secs(10);
 /// The status lists a step that has waited for this long.
 const LISTED_AFTER: Duration = Duration::from_secs(2);
 
@@ -86,6 +83,8 @@ pub(super) struct DueMoves {
     pub(super) to_report: Vec<PartitionId>,
     /// Partitions whose step waits for copies of the state.
     pub(super) to_ask: Vec<PartitionId>,
+    /// The commands that cancel the orders which cannot end.
+    pub(super) refusals: Vec<Command>,
 }
 
 /// The next step of one partition.
@@ -97,6 +96,8 @@ struct MoveProgress {
     /// The earliest time at which the core is asked for its consent.
     ask_at: Monotonic,
     obstacle: Option<Obstacle>,
+    /// The time since which the state machine of the new replica has been stopped.
+    stopped_since: Option<Monotonic>,
     /// The generation that has already tried to transfer the leadership before this step.
     transfer_tried: Option<Generation>,
 }
@@ -123,18 +124,18 @@ impl Moves {
             (*id == PartitionId::CORE || map.order(*id).is_some()) && replicas.led(*id).is_some()
         });
         let mut due = DueMoves::default();
-        let mut copies: BTreeMap<NodeId, usize> = BTreeMap::new();
-        let mut large = Vec::new();
         for (partition, order) in map.orders() {
             let Some(replica) = replicas.led(partition) else { continue };
             let progress = self.progress(clock.now, partition, (order.number, replica.configured_at()));
-            let (come, is_large) =
-                (order.moved().0, replica.bytes_to_copy().is_none_or(|bytes| bytes > LARGE_BYTES));
-            let in_force = replica.configuration();
+            let (come, in_force) = (order.moved().0, replica.configuration());
             let is_behind = |node: &NodeId| !in_force.is_voter(*node) && !replica.has_caught_up(*node, clock);
             let has_begun = |node: &&NodeId| tag_in(in_force, **node) == Some(order.to.directory(**node));
-            for node in come.iter().filter(has_begun).filter(|node| is_large && is_behind(node)) {
-                *copies.entry(*node).or_default() += 1;
+            let stopped = come.iter().find(|node| replica.has_stopped_machine(**node, clock));
+            progress.stopped_since = stopped.map(|_| progress.stopped_since.unwrap_or(clock.now));
+            if let Some(&node) = stopped.filter(|node| order.reason != Reason::Replaced(**node))
+                && progress.stopped_since.take_if(|since| clock.now.since(*since) >= STOPPED_MAX).is_some()
+            {
+                due.refusals.push(Command::Refuse { partition, order: order.number, node });
             }
             let Some(now) = replica.led_members() else {
                 progress.obstacle = Some(Obstacle::Refused("the change before is not committed".into()));
@@ -171,27 +172,11 @@ impl Moves {
                 }
                 continue;
             }
-            let begins = come.iter().find(|node| !has_begun(node) && next.voters == now.voters);
             let is_new = |node: &NodeId| !now.has(*node) || now.directory(*node) != next.directory(*node);
             let joined_nodes =
                 next.all().filter(is_new).filter_map(|node| joined_node_in(map, node)).collect();
             let plain = now.all().filter(|node| map.is_plain(partition, *node)).collect();
-            let step = MemberChange { partition, now, next, joined_nodes, plain };
-            match begins.filter(|_| is_large) {
-                Some(node) => {
-                    let repairs = matches!(order.reason, Reason::Missing | Reason::Replaced(_));
-                    large.push(((!repairs, step.now.voters.len(), order.number), *node, step));
-                }
-                None => due.changes.push(step),
-            }
-        }
-        large.sort_by_key(|(rank, ..)| *rank);
-        for (_, node, step) in large {
-            let copies = copies.entry(node).or_default();
-            if *copies < COPIES_PER_NODE {
-                *copies += 1;
-                due.changes.push(step);
-            }
+            due.changes.push(MemberChange { partition, now, next, joined_nodes, plain });
         }
         due
     }
@@ -202,7 +187,14 @@ impl Moves {
         partition: PartitionId,
         step: (u64, Position),
     ) -> &mut MoveProgress {
-        let new = || MoveProgress { step, since: now, ask_at: now, obstacle: None, transfer_tried: None };
+        let new = || MoveProgress {
+            step,
+            since: now,
+            ask_at: now,
+            obstacle: None,
+            stopped_since: None,
+            transfer_tried: None,
+        };
         let progress = self.0.entry(partition).or_insert_with(new);
         if progress.step != step {
             *progress = new();
@@ -274,7 +266,6 @@ impl Moves {
 mod tests {
     use super::*;
     use crate::control::fixtures::{Cluster, FakeReplica, P, at, clock, replicas};
-    use tidelog_metadata::Command;
 
     /// Returns a cluster in which each of these partitions moves from node 3 to node 4.
     fn moving(replicas: &BTreeMap<PartitionId, FakeReplica>) -> Cluster {
@@ -289,13 +280,17 @@ mod tests {
     }
 
     #[test]
-    fn only_two_large_logs_are_copied_to_a_node_at_once() {
-        for (bytes, begun) in [(LARGE_BYTES, 5), (LARGE_BYTES + 1, COPIES_PER_NODE)] {
-            let replicas = replicas(vec![FakeReplica { bytes, ..FakeReplica::leader(&[1, 2, 3]) }; 5]);
-            let cluster = moving(&replicas);
-            let due = Moves::default().check(clock(0), cluster.map(), &replicas, cluster.nodes());
-            assert_eq!(due.changes.len(), begun);
-        }
+    fn a_move_to_a_stopped_state_machine_is_cancelled_and_its_node_is_barred() {
+        let leader =
+            FakeReplica { stopped: vec![NodeId(4)], ..FakeReplica::leader(&[1, 2, 3]).with_learner(4) };
+        let (replicas, mut moves) = (replicas([leader]), Moves::default());
+        let mut cluster = moving(&replicas);
+        let [first, early, due] =
+            [0, 9999, 10_000].map(|ms| moves.check(clock(ms), cluster.map(), &replicas, cluster.nodes()));
+        assert!(first.refusals.is_empty() && early.refusals.is_empty() && due.changes.is_empty());
+        cluster.apply(due.refusals);
+        assert_eq!(cluster.map().order(P).unwrap().reason, Reason::Cancelled);
+        assert_eq!(cluster.map().standing(NodeId(4)).barred_ms, 3_600_000);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The decisions of the core's leader about the cluster: the members of the core itself, the records of nodes, and the
 //! next orders. `tidelog-metadata` has the rules of placement; this module supplies them with the nodes that are up.
 
+use super::absences::AbsenceCounter;
 use super::stalls::Stalls;
 use super::view::joined_node_in;
 use super::{ClusterNodes, ControlActions, MemberChange, NEVER, REPEAT_AFTER, ReplicaView};
@@ -10,11 +11,11 @@ use std::time::Duration;
 use tidelog_consensus::GENERATIONS_LEFT_OUT;
 use tidelog_metadata::{
     Command, CoreMembers, DirectoryStatement, LearnerTracker, Members, PartitionMap, PlacementNode, Presence,
-    directory_tag, next_core_members, plan,
+    directory_tag, next_core_members, plan, plan_leaders,
 };
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
-/// A node that was away for this long gets no new replicas.
+/// A node that was away for this long gets no new replicas, and counts as absent for healing.
 const AWAY_AFTER: Duration = Duration::from_secs(10);
 /// A voter of the core that was away for this long is replaced by another node.
 const SILENT_AFTER: Duration = Duration::from_secs(300);
@@ -29,6 +30,7 @@ pub(crate) struct CoreView<'a, R> {
     pub(crate) replica: &'a R,
     /// Whether the core's state includes everything that was committed before this leadership.
     pub(crate) is_current: bool,
+    pub(crate) wall: tidelog_types::WallMs,
     pub(crate) nodes: ClusterNodes<'a>,
     pub(crate) initial_members: &'a [NodeId],
     /// The age of the oldest pending write on a node's disk.
@@ -46,6 +48,7 @@ pub(super) struct Planner {
     rests_until: Monotonic,
     is_postponed: bool,
     stalls: Stalls,
+    absences: AbsenceCounter,
     /// Learners that moves may have left behind. Every node looks for them, because it may lead the core next.
     strays: LearnerTracker,
 }
@@ -83,11 +86,13 @@ impl Planner {
         let presence = self.observe(now, map, members, core);
         let changes = Vec::from_iter(next_members(map, members, core, &presence));
         let mut commands = Vec::from_iter(record_statements(map, members, core.nodes));
+        let is_absent = |node: &NodeId| presence.get(node).is_some_and(|(_, away)| *away >= AWAY_AFTER);
+        commands.extend(self.absences.check(core.wall, map, members.all().filter(is_absent)));
         if let Some(command) = finish_membership(map, members, core.initial_members) {
             commands.push(command);
         } else {
             let site = |(node, (how, away)): (NodeId, (Presence, Duration))| {
-                // A node gets no replicas before its zone is known.
+                // A node gets no replicas before its site is known.
                 let has_stated = map.register().get(node).is_some();
                 (node, PlacementNode { is_up: has_stated && how != Presence::Lost && away < AWAY_AFTER })
             };
@@ -131,7 +136,7 @@ impl Planner {
         presence
     }
 
-    /// Plans the next orders. The same plan is not made twice, unless its command may be lost.
+    /// Plans the next orders, or else the preferred leaders. The same plan is not made twice, unless its command may be lost.
     fn plan_moves(
         &mut self,
         now: Monotonic,
@@ -153,7 +158,8 @@ impl Planner {
         self.stalls.note(now, map, sites);
         // The map takes the first plan for a partition.
         let planned = [self.strays.plan(map), plan(map, sites, absent)].concat();
-        let again = if planned.is_empty() { NEVER } else { now.after(REPEAT_AFTER) };
+        let leaders = if planned.is_empty() { plan_leaders(map, sites) } else { Vec::new() };
+        let again = if planned.is_empty() && leaders.is_empty() { NEVER } else { now.after(REPEAT_AFTER) };
         self.planned = Some((map.version(), nodes, again));
         let rest = if planned.is_empty() && map.orders().next().is_none() { REST } else { REST / 10 };
         self.rests_until =
@@ -161,7 +167,8 @@ impl Planner {
         for planned in &planned {
             tracing::info!(partition = %planned.partition, voters = ?planned.voters, reason = %planned.reason, "the partition is to move");
         }
-        (!planned.is_empty()).then_some(Command::Plan(planned))
+        let preferences = (!leaders.is_empty()).then_some(Command::Prefer(leaders));
+        (!planned.is_empty()).then_some(Command::Plan(planned)).or(preferences)
     }
 }
 
@@ -230,7 +237,7 @@ fn record_statements(map: &PartitionMap, members: &Members, nodes: ClusterNodes<
 
 /// Returns the command that completes the removal or the admission of a node.
 fn finish_membership(map: &PartitionMap, members: &Members, initial_members: &[NodeId]) -> Option<Command> {
-    let left = map.marked().find(|(node, marks)| marks.leaves && !members.has(*node) && !map.holds(*node));
+    let left = map.nodes().find(|(node, entry)| entry.leaves && !members.has(*node) && !map.holds(*node));
     let joined = map.joining().find(|node| members.has(*node));
     // The map remembers the nodes that have left. An id that no node ever had is only forgotten.
     let end = |node| match initial_members.contains(&node) || map.directory(node).is_some() {
@@ -244,11 +251,13 @@ fn finish_membership(map: &PartitionMap, members: &Members, initial_members: &[N
 mod tests {
     use super::*;
     use crate::control::fixtures::{Cluster, FakeReplica, at, ids, replicas, stated};
+    use tidelog_metadata::{DiskReport, DiskUsage};
 
     fn check(planner: &mut Planner, ms: u64, cluster: &Cluster, replica: &FakeReplica) -> ControlActions {
         let core = CoreView {
             replica,
             is_current: true,
+            wall: tidelog_types::WallMs(ms),
             nodes: cluster.nodes(),
             initial_members: &replica.configuration.members(),
             disk_delay: &|_| Duration::ZERO,
@@ -269,6 +278,28 @@ mod tests {
         assert_eq!((change.voters, change.learners), (ids(&[1, 2, 4]), ids(&[3])));
     }
 
+    /// The node fails for twenty seconds in each minute, and the core has a new leader every five minutes.
+    #[test]
+    fn a_node_that_flaps_is_healed_within_twice_the_time_although_the_leaders_change() {
+        let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
+        let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 3]).with_learner(4));
+        let is_healed = |second: &u64| {
+            match second % 60 {
+                0 => cluster.connected.connected(NodeId(3), stated(3).incarnation, 1),
+                35 => cluster.connected.disconnected(NodeId(3)),
+                _ => {}
+            }
+            if second.is_multiple_of(300) {
+                planner.resign();
+            }
+            let commands = check(&mut planner, second * 1000, &cluster, &core).commands;
+            cluster.apply(commands);
+            cluster.map().is_healed(NodeId(3))
+        };
+        let second = (0..3600).find(is_healed).expect("it is healed");
+        assert!((15 * 60..30 * 60).contains(&second), "{second}");
+    }
+
     #[test]
     fn a_large_map_is_not_planned_for_each_of_its_versions() {
         let mut cluster = Cluster::new(3, &vec![&[1, 2, 3][..]; 4 * PARTITIONS_PER_REST]);
@@ -286,6 +317,8 @@ mod tests {
         let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
         cluster.report(&replicas([FakeReplica::leader(&[1, 2, 3])]));
         cluster.apply([Command::Record((1..=4).map(stated).collect())]);
+        let report = DiskReport { usage: DiskUsage::new(1000, 1000, 0), ..DiskReport::default() };
+        cluster.apply([Command::ReportDisk { node: NodeId(4), report }]);
         cluster.apply([Command::Drain { node: NodeId(3), drained: true }]);
         let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 4]).with_learner(3));
         let plans = |ms| matches!(check(&mut planner, ms, &cluster, &core).commands[..], [Command::Plan(_)]);

@@ -8,7 +8,7 @@ use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
 /// The maximum number of partitions in one report.
 const REPORTED_MAX: usize = 256;
-/// The maximum number of doublings of the time between two reports of the disk, or of a state machine.
+/// The maximum number of doublings of the time between two reports of a state machine.
 const DOUBLINGS_MAX: u32 = 7;
 
 /// Reports the members of the partitions that this shard leads.
@@ -115,40 +115,6 @@ impl MachineReporter {
     }
 }
 
-/// Reports whether the disk is full: each shard to its node, and shard 0 for the whole node to the core.
-#[derive(Debug, Default)]
-pub(super) struct DiskReporter {
-    /// The last report to the node.
-    told: Option<bool>,
-    /// The back-off of reports to the core. On a full disk this node's copy of the map may stay old even though the
-    /// core has the report.
-    doublings: u32,
-    repeat_at: Monotonic,
-}
-
-impl DiskReporter {
-    /// Returns the state of this shard's disk, if the node does not know it yet.
-    pub(super) fn for_node(&mut self, full: Option<bool>) -> Option<bool> {
-        let full = full.filter(|full| self.told != Some(*full))?;
-        self.told = Some(full);
-        Some(full)
-    }
-
-    /// Returns the state of the node's disk, if it differs from that in the map and a report is due.
-    pub(super) fn for_core(&mut self, now: Monotonic, full: Option<bool>, in_map: bool) -> Option<bool> {
-        if full.is_none_or(|full| full == in_map) {
-            (self.doublings, self.repeat_at) = (0, Monotonic(0));
-            return None;
-        }
-        if now < self.repeat_at {
-            return None;
-        }
-        self.repeat_at = now.after(REPEAT_AFTER * (1 << self.doublings));
-        self.doublings = (self.doublings + 1).min(DOUBLINGS_MAX);
-        full
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -166,15 +132,5 @@ mod tests {
         };
         assert_eq!(check(0, false), (false, ORDERS_EVERY));
         assert_eq!([50, 549, 550].map(|ms| check(ms, true).0), [true, false, true]);
-    }
-
-    /// Regression: a node with a full disk reported that twice a second, because its copy of the map could not follow.
-    #[test]
-    fn a_report_that_the_map_does_not_show_is_repeated_less_and_less() {
-        let mut disk = DiskReporter::default();
-        let mut sent = |from, to| {
-            (from..to).filter_map(|second: u64| disk.for_core(at(second * 1000), Some(true), false)).count()
-        };
-        assert_eq!((sent(0, 60), sent(60, 600)), (7, 9));
     }
 }

@@ -3,7 +3,7 @@
 use crate::request::WaitStatus;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_metadata::{PartitionMap, PlacementNode, Stall, stalls};
+use tidelog_metadata::{Brake, PartitionMap, PlacementNode, Stall, stalls};
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position, filled};
 
 /// The status lists orders that have made no step for this long. The leaders of their partitions say why, if there are any.
@@ -47,18 +47,25 @@ impl Stalls {
                 })
             };
         let (add, recover) = ("tidelog member add NODE --address ADDRESS", "tidelog recover plan");
+        let way_out = |node| match map.leaves(node) || map.is_healed(node) {
+            true => add.to_owned(),
+            false => format!("tidelog node undrain {node}"),
+        };
         let mut waits = Vec::new();
         for (stall, partitions) in &self.stalls {
             let (kind, waits_for, command) = match *stall {
                 Stall::NoPlace(node) => (
                     "no_place",
-                    format!("another node that is up and has room for the replicas of node {node}"),
-                    if map.leaves(node) { add.to_owned() } else { format!("tidelog node undrain {node}") },
+                    format!(
+                        "another node that is up and has room for the replicas of node {node}, on a host that has none of them{}",
+                        if map.is_healed(node) { " and in a zone that keeps them spread" } else { "" }
+                    ),
+                    way_out(node),
                 ),
                 Stall::NoMachine(node) => (
                     "no_machine",
                     format!("another node that runs the state machines of the replicas on node {node}"),
-                    if map.leaves(node) { add.to_owned() } else { format!("tidelog node undrain {node}") },
+                    way_out(node),
                 ),
                 Stall::TooFewNodes => (
                     "too_few_nodes",
@@ -76,6 +83,30 @@ impl Stalls {
                 Stall::Full(node) => {
                     ("node_full", format!("disk space on node {node}"), format!("tidelog node drain {node}"))
                 }
+                Stall::Unhealed(node, brake) => {
+                    let event = match brake {
+                        Brake::Maintenance => "the end of its maintenance",
+                        Brake::BalancingOff => "balancing, which is off",
+                        Brake::Outage => "the other absent nodes: too many are away for healing",
+                    };
+                    (
+                        "healing_held",
+                        format!("node {node} to start, or for {event}"),
+                        format!("tidelog node drain {node}"),
+                    )
+                }
+                Stall::SharedHost => (
+                    "shared_host",
+                    "balancing and a further host, because two voters are on one".into(),
+                    add.into(),
+                ),
+                Stall::Crowded(node) => (
+                    "disk_high",
+                    format!(
+                        "balancing and a node with room, because the disk of node {node} is above disk-high"
+                    ),
+                    add.into(),
+                ),
                 Stall::Unreported => {
                     ("unreported", "a leader that reports the members".into(), recover.into())
                 }

@@ -25,8 +25,8 @@ pub(crate) trait ReplicaView {
     fn has_stable_members(&self) -> bool;
     /// Whether a peer of this leader has nearly the whole log.
     fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool;
-    /// The size of the log, or `None` if a new replica needs a snapshot too.
-    fn bytes_to_copy(&self) -> Option<u64>;
+    /// Whether a peer of this leader has just said that its state machine has stopped.
+    fn has_stopped_machine(&self, node: NodeId, clock: Clock) -> bool;
     /// The committed settings and deletion, or `None` while damage hides them.
     fn attained(&self) -> Option<Goal>;
     /// Whether this node runs a state machine for the partition.

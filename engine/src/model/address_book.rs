@@ -2,7 +2,7 @@
 //!
 //! | Fact | Owner | Source |
 //! |---|---|---|
-//! | address and zone | the node itself, by a [`Statement`] | its hello, after a dial-back; the core's register; the file `addresses` |
+//! | address and site | the node itself, by a [`Statement`] | its hello, after a dial-back; the core's register; the file `addresses` |
 //! | admitted data directory | the consistent core | the register in the partition map |
 //! | number and ports of shards | the node itself | its hello |
 //!
@@ -11,7 +11,7 @@
 
 mod file;
 
-pub use tidelog_metadata::{DirectoryStatement, Statement};
+pub use tidelog_metadata::{DirectoryStatement, Site, Statement};
 
 use crate::model::bootstrap::Hello;
 use crate::model::roster::Roster;
@@ -19,10 +19,9 @@ use crate::model::router;
 use std::collections::BTreeMap;
 use tidelog_consensus::JoinedNode;
 use tidelog_metadata::{PartitionMap, Register};
+use tidelog_types::limits::NODES_MAX;
 use tidelog_types::{Address, DirectoryKey, Incarnation, NodeId, PartitionId, ShardId};
 
-/// The maximum number of joined nodes, whose data directories entered the cluster after its bootstrap.
-pub const JOINED_NODES_MAX: usize = 64;
 /// The maximum number of nodes with a statement in the book, and of nodes that a hello names.
 pub const KNOWN_MAX: usize = 160;
 /// The maximum number of leads for one node. A new lead replaces the oldest.
@@ -78,21 +77,21 @@ impl AddressBook {
 
     // --- changes: each returns whether the book changed --------------------------------------------------
 
-    /// Sets this node's address, zone and key. The statement's number rises if they differ from the previous ones.
+    /// Sets this node's address, site and key. The statement's number rises if they differ from the previous ones.
     pub fn state(
         &mut self,
         (incarnation, joined): (Incarnation, bool),
         address: Address,
-        zone: &str,
+        site: Site,
         key: Option<DirectoryKey>,
     ) -> bool {
         let before = self.statement(self.own, incarnation);
-        if before.is_some_and(|before| before.address == address && before.zone == zone && before.key == key)
+        if before.is_some_and(|before| before.address == address && before.site == site && before.key == key)
         {
             return false;
         }
         let number = before.map_or(0, |before| before.number).saturating_add(1);
-        let statement = Statement { number, address, zone: zone.to_owned(), key };
+        let statement = Statement { number, address, site, key };
         // Nobody would keep it up to date.
         if key.is_none() {
             self.roster = Roster::default();
@@ -199,7 +198,7 @@ impl AddressBook {
             && address.port() != 0
             && !self.candidates(node).contains(address)
             && self.register.get(node).is_none_or(|it| !it.left)
-            && (self.leads.len() < JOINED_NODES_MAX || self.leads.contains_key(&node))
+            && (self.leads.len() < NODES_MAX || self.leads.contains_key(&node))
     }
 
     /// The adopted statement of a node, of whichever data directory.
@@ -258,26 +257,6 @@ impl AddressBook {
         self.hosts.get(&node)
     }
 
-    /// Returns the smallest step such that partitions whose numbers differ by it share a shard on each of `nodes`.
-    /// `own` is this node's id and shard count.
-    pub(crate) fn step(&self, own: (NodeId, u32), nodes: &[NodeId]) -> u64 {
-        let shards = |node: &NodeId| match self.hosts.get(node) {
-            _ if *node == own.0 => own.1,
-            Some(host) => host.shards,
-            None => 1,
-        };
-        let common = |mut a: u64, mut b: u64| {
-            while b != 0 {
-                (a, b) = (b, a % b);
-            }
-            a
-        };
-        nodes
-            .iter()
-            .map(|node| u64::from(shards(node).max(1)))
-            .fold(1, |all, one| all / common(all, one) * one)
-    }
-
     /// The address of the shard that holds a partition on a node.
     pub(crate) fn of(&self, node: NodeId, partition: PartitionId) -> Option<Address> {
         let base = self.get(&node)?;
@@ -289,12 +268,6 @@ impl AddressBook {
     /// The admitted data directory of a node, if the cluster was not bootstrapped with it.
     pub fn joined_node(&self, node: NodeId) -> Option<JoinedNode> {
         self.register.directory(node).map(|incarnation| JoinedNode { node, incarnation })
-    }
-
-    /// Whether the node may join: either the limit on joined nodes is not reached, or it has joined already.
-    pub(crate) fn has_room_for(&self, node: NodeId) -> bool {
-        let joined_nodes = self.register.iter().filter(|(_, it)| it.joined && !it.left);
-        joined_nodes.count() < JOINED_NODES_MAX || self.joined_node(node).is_some()
     }
 
     /// Whether the core has admitted this directory as that of a joined node.
@@ -332,7 +305,7 @@ mod tests {
     }
 
     pub(super) fn stated(node: u64, incarnation: u64, number: u64, port: u16) -> DirectoryStatement {
-        let statement = Statement { number, address: at(port), zone: "a".into(), key: None };
+        let statement = Statement { number, address: at(port), site: Site::default(), key: None };
         DirectoryStatement {
             node: NodeId(node),
             incarnation: Incarnation(incarnation),
@@ -357,17 +330,12 @@ mod tests {
     }
 
     #[test]
-    fn partitions_that_all_nodes_have_in_one_shard_are_a_step_apart() {
+    fn a_first_hello_with_one_shard_is_no_news() {
         let mut book = AddressBook::default();
         for (node, shard_count) in [(2, 4), (3, 6), (4, 1)] {
             let hello = Hello { node: NodeId(node), shard_count, ..Hello::default() };
             assert_eq!((book.hears(&hello), book.hears(&hello)), (shard_count > 1, false));
         }
-        let step = |own, of: &[u64]| book.step((NodeId(1), own), &nodes(of));
-        assert_eq!(
-            [step(1, &[1, 4]), step(2, &[1, 2]), step(3, &[1, 2, 3]), step(5, &[2, 3])],
-            [1, 4, 12, 12]
-        );
     }
 
     #[test]
@@ -400,9 +368,9 @@ mod tests {
         let (mut book, own) = (book(), (Incarnation(7), false));
         let number = |book: &AddressBook| book.statement(NodeId(1), own.0).unwrap().number;
         assert!(
-            book.state(own, at(1), "", None)
-                && !book.state(own, at(1), "", None)
-                && book.state(own, at(1), "a", None)
+            book.state(own, at(1), Site { zone: "".into(), ..Site::default() }, None)
+                && !book.state(own, at(1), Site { zone: "".into(), ..Site::default() }, None)
+                && book.state(own, at(1), Site { zone: "a".into(), ..Site::default() }, None)
         );
         assert!(!book.raise_statement_above(2) && book.raise_statement_above(5));
         assert_eq!(number(&book), 6);

@@ -79,7 +79,7 @@ pub struct Hello {
     pub openings: Vec<WalOpening>,
     /// Set once the node is bootstrapped.
     pub bootstrapped: Option<BootstrapRecord>,
-    /// The node's address and zone, or `None` until it listens.
+    /// The node's address and site, or `None` until it listens.
     pub statement: Option<Statement>,
 }
 
@@ -181,6 +181,16 @@ pub enum HelloRefused {
     Members {
         /// The refused node.
         node: NodeId,
+    },
+    /// Two initial members are on one host.
+    #[error(
+        "node {node} is on the host {host}, as this node is, and both are in [cluster] nodes. List one node of each host there. Empty the data directories of the others, and let them join with `tidelog init --join`"
+    )]
+    SharedHost {
+        /// The refused node.
+        node: NodeId,
+        /// The name of the host.
+        host: String,
     },
     /// The peer claims this node's id.
     #[error(
@@ -288,6 +298,11 @@ fn agree(own: &Hello, peer: &Hello) -> Result<(), HelloRefused> {
 }
 
 impl Hello {
+    /// The host that the node states, or nothing.
+    pub(crate) fn host(&self) -> &str {
+        self.statement.as_ref().map_or("", |statement| &statement.site.host)
+    }
+
     /// Returns the node's statement, with the data directory that makes it.
     pub fn stated(&self) -> Option<DirectoryStatement> {
         let Hello { node, incarnation, joined, .. } = *self;
@@ -367,6 +382,13 @@ pub fn judge(own: &Hello, book: &AddressBook, peer: &Hello) -> Result<HelloVerdi
     } else if !own.joined && !book.contains_key(&node) {
         return Err(HelloRefused::UnknownNode { node });
     }
+    if own.bootstrapped.is_none()
+        && peer.bootstrapped.is_none()
+        && !own.host().is_empty()
+        && own.host() == peer.host()
+    {
+        return Err(HelloRefused::SharedHost { node, host: own.host().to_owned() });
+    }
     if let Some(bootstrapped) = &peer.bootstrapped {
         if !own.joined {
             known(bootstrapped, own.node, own.incarnation)?;
@@ -424,7 +446,8 @@ mod tests {
     fn book(node: u64, incarnations: &[u64]) -> AddressBook {
         let (mut core, mut replaces) = (Core::bootstrap([vec![NodeId(1)]], 1), None);
         for incarnation in incarnations.iter().copied().map(Incarnation) {
-            let statement = Statement { number: 1, address: address(node), zone: String::new(), key: None };
+            let statement =
+                Statement { number: 1, address: address(node), site: Default::default(), key: None };
             let stated = DirectoryStatement { node: NodeId(node), incarnation, joined: true, statement };
             core.apply(Position::ZERO, &Command::Admit { stated, replaces }.encode());
             replaces = Some(incarnation);

@@ -13,7 +13,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::FENCES_MAX;
-use tidelog_metadata::LogSpec;
+use tidelog_metadata::{LogSpec, Site};
 use tidelog_types::{Address, LogSettings, NodeId, PartitionId, ShardId};
 
 /// Settings of one node's shard. [`crate::config::Config`] is where they come from.
@@ -30,7 +30,7 @@ pub struct Options {
     pub cores: Vec<u16>,
     /// The node's data directory.
     pub data_dir: DataDir,
-    /// Whether a missing or empty data directory is created. A node that joins always creates it.
+    /// Whether a missing or empty data directory is created. A node that joins creates it too, unless it names a host.
     pub creates: bool,
     /// Whether a data directory that is not in its recorded place is refused.
     pub place_checked: bool,
@@ -43,6 +43,10 @@ pub struct Options {
     pub seeds: Vec<Address>,
     /// The node's zone. If empty, the node shares a zone with no other.
     pub zone: String,
+    /// The node's host. If empty, the node shares a host with no other.
+    pub host: String,
+    /// The id of the kernel's boot, if the node runs on a real kernel.
+    pub boot_id: String,
     /// Whether a new data directory waits until a running cluster admits the node, instead of bootstrapping.
     pub joins: bool,
     /// Partitions of the log `default` at the bootstrap.
@@ -53,11 +57,11 @@ pub struct Options {
     pub retention_age: Option<Duration>,
     /// The bytes that each of them keeps.
     pub retention_bytes: Option<u64>,
-    /// `[wal]`. [`Self::of_shard`] divides the cache.
+    /// `[wal]`.
     pub wal: WalSection,
     /// `[replication]`.
     pub replication: ReplicationSection,
-    /// `[limits]`. [`Self::of_shard`] divides `peer_bytes`.
+    /// `[limits]`.
     pub limits: LimitsSection,
     /// `[scrub]`.
     pub scrub: ScrubSection,
@@ -86,19 +90,18 @@ pub struct Options {
     pub keep: RetentionOptions,
 }
 
-/// The minimum share of a memory limit for one shard. A batch or a message must fit into it.
-const SHARE_MIN: usize = 8 << 20;
-
 impl Options {
     /// Whether the engine was built with the feature `testing`.
     pub const HAS_TEST_HOOKS: bool = cfg!(feature = "testing");
 
-    /// Returns the settings of one of `shards` shards, with its share of the node's memory.
+    /// Returns the settings of one of `shards` shards.
     pub fn of_shard(&self, shard: ShardId, shards: u32) -> Options {
-        let share = |bytes: usize| Options::share(shards, bytes, SHARE_MIN.min(bytes));
-        let mut own = Options { shard, shards, ..self.clone() };
-        (own.wal.cache, own.limits.peer_bytes) = (share(self.wal.cache), share(self.limits.peer_bytes));
-        own
+        Options { shard, shards, ..self.clone() }
+    }
+
+    /// The facts that the node states about itself for the placement of replicas.
+    pub(crate) fn site(&self) -> Site {
+        Site { zone: self.zone.clone(), host: self.host.clone(), shards: self.shards }
     }
 
     /// The shape with which the log `default` is created, if this node is the core's first leader.
@@ -202,6 +205,8 @@ impl From<&Config> for Options {
             nodes: nodes.into_iter().collect(),
             seeds: config.seeds.clone(),
             zone: config.node.zone.clone(),
+            host: config.node.host.clone(),
+            boot_id: String::new(),
             joins: config.joins,
             partitions: config.cluster.partitions,
             replicas: config.cluster.replication,

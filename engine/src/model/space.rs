@@ -4,6 +4,43 @@
 use crate::config::unit::size_text;
 use crate::model::options::Options;
 use tidelog_io::Space;
+use tidelog_metadata::DiskUsage;
+
+/// A shard's part of its node's disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ShardSpace {
+    /// The last report of the file system, which all shards share.
+    pub(crate) disk: Space,
+    /// Bytes of the WAL's files.
+    pub(crate) taken_bytes: u64,
+    /// Bytes of the replicas' logs, and of the segments that any WAL needs.
+    pub(crate) used_bytes: u64,
+    /// Whether the shard refuses entries, or `None` if that has changed only a moment ago.
+    pub(crate) is_full: Option<bool>,
+}
+
+impl ShardSpace {
+    /// Whether the difference could change the node's usage by a step.
+    pub(crate) fn differs_from(&self, before: &ShardSpace) -> bool {
+        let step = before.disk.free_bytes.saturating_add(before.taken_bytes) / 1024;
+        let figures = |it: &ShardSpace| [it.disk.free_bytes, it.taken_bytes, it.used_bytes].into_iter();
+        self.is_full != before.is_full
+            || figures(self).zip(figures(before)).any(|(now, then)| now.abs_diff(then) > step)
+    }
+
+    /// Adds the parts of all shards. `self` is the newest of them. The disk counts as full until each shard has had room
+    /// for some time, if it `was_full`.
+    pub(crate) fn usage<'a>(
+        &self,
+        all: impl Iterator<Item = &'a ShardSpace> + Clone,
+        was_full: bool,
+    ) -> DiskUsage {
+        let sum = |of: fn(&ShardSpace) -> u64| all.clone().map(of).fold(0, u64::saturating_add);
+        let size_bytes = self.disk.free_bytes.saturating_add(sum(|it| it.taken_bytes));
+        let is_full = all.clone().any(|it| it.is_full.unwrap_or(was_full));
+        DiskUsage { is_full, ..DiskUsage::new(self.disk.total_bytes, size_bytes, sum(|it| it.used_bytes)) }
+    }
+}
 
 /// The space that a node needs on its data directory's file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

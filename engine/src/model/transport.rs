@@ -3,7 +3,7 @@
 //! The network crate implements it. A node that is alone uses [`NoTransport`].
 
 use crate::config::Config;
-use crate::model::address_book::{AddressBook, DirectoryStatement, JOINED_NODES_MAX, Statement};
+use crate::model::address_book::{AddressBook, DirectoryStatement, Statement};
 use crate::model::bootstrap::Hello;
 use crate::model::error::Error;
 use crate::model::openings::PeerOpenings;
@@ -21,17 +21,16 @@ use tidelog_types::{
 
 use crate::request::{Request, Response, Traffic};
 
-/// The maximum number of connections that a transport keeps open only to deliver a refusal.
+/// The maximum number of connections that a node keeps open only to deliver a refusal.
 pub const REFUSED_CONNECTIONS_MAX: usize = 256;
-/// Connections that a peer may take: its channel, what replaces it, and those that are being dialled.
-const PEER_CONNECTIONS_MAX: usize = 6;
+/// The connections of one shard to peers: its channels, what replaces them, and those that are being dialled.
+const PEER_CONNECTIONS_MAX: usize = tidelog_types::limits::CHANNELS_MAX * 3 / 2;
 
-/// Returns the maximum number of a node's connections: clients, unidentified connections, those being refused, and the
+/// Returns the maximum number of a shard's connections: clients, unidentified connections, those being refused, and the
 /// peers', which have slots of their own.
 pub fn connections_max(config: &Config) -> usize {
     let limits = &config.limits;
-    let peers = (config.cluster.nodes.len().saturating_sub(1) + JOINED_NODES_MAX) * PEER_CONNECTIONS_MAX;
-    limits.client_connections + limits.unspoken_connections + REFUSED_CONNECTIONS_MAX + peers
+    limits.client_connections + limits.unspoken_connections + REFUSED_CONNECTIONS_MAX + PEER_CONNECTIONS_MAX
 }
 
 /// The fill level of a queue.

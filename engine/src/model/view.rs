@@ -4,10 +4,11 @@ use super::address_book::AddressBook;
 use super::bootstrap::{BootstrapRecord, Hello};
 use super::identity::{ExclusionReason, Identity};
 use super::options::Options;
+use super::space::ShardSpace;
 use super::transport::AddressUpdate;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tidelog_metadata::{GrantedTokens, PartitionMap};
+use tidelog_metadata::{DiskMark, DiskUsage, GrantedTokens, PartitionMap};
 use tidelog_types::NodeId;
 
 /// An immutable snapshot of the node's state, for its shards.
@@ -33,11 +34,19 @@ pub(crate) struct NodeView {
     pub(crate) map: Option<Arc<PartitionMap>>,
     /// The fencing tokens that the consistent core has granted, according to that replica.
     pub(crate) granted: Arc<GrantedTokens>,
-    /// Whether the disk of any shard is full, or `None` if that is not known yet.
-    pub(crate) full: Option<bool>,
+    /// The usage of the disk, once all shards have counted their replicas.
+    pub(crate) disk: Option<DiskUsage>,
 }
 
 impl NodeView {
+    /// Whether the WALs take so much of a disk with `free_bytes` that they should not keep the logs of removed replicas.
+    pub(crate) fn is_disk_taken(&self, free_bytes: u64) -> bool {
+        self.disk.zip(self.map.as_ref()).is_some_and(|(disk, map)| {
+            let free_percent = 100 - DiskMark::Balance.percent(map.settings().disk_high_percent);
+            free_bytes < disk.size_bytes / 100 * u64::from(free_percent)
+        })
+    }
+
     /// Builds a shard's hello. `identity` must have the openings of the shard's own WAL.
     pub(crate) fn hello(&self, options: &Options, identity: &Identity) -> Hello {
         Hello {
@@ -93,6 +102,6 @@ pub(crate) enum ShardEvent {
     Map(Arc<PartitionMap>),
     /// The consistent core has granted fencing tokens.
     Granted(Arc<GrantedTokens>),
-    /// The disk of a shard is full, or has room.
-    Full(bool),
+    /// A shard has counted its part of the disk.
+    Space(ShardSpace),
 }

@@ -16,6 +16,7 @@ use crate::model::feature_level;
 use crate::model::identity::Identity;
 use crate::model::options::Options;
 use crate::model::roster::Roster;
+use crate::model::space::ShardSpace;
 use crate::model::transport::{AddressUpdate, Transport};
 use crate::model::view::{NodeView, ShardEvent};
 use crate::shard::files::peer_memory;
@@ -55,8 +56,8 @@ pub(super) struct Coordinator {
     ports: BTreeMap<ShardId, u16>,
     /// For each other shard whose WAL is not open, the reason.
     troubles: BTreeMap<ShardId, String>,
-    /// Whether the disk is full, for each shard that has reported it.
-    full: BTreeMap<ShardId, bool>,
+    /// The part of the disk of each shard that has reported it.
+    spaces: BTreeMap<ShardId, ShardSpace>,
 }
 
 impl Coordinator {
@@ -100,7 +101,7 @@ impl Coordinator {
             shared_view,
             ports: BTreeMap::new(),
             troubles,
-            full: BTreeMap::new(),
+            spaces: BTreeMap::new(),
         };
         if node.record.is_alone() && node.record.identity.bootstrapped.is_none() {
             node.bootstrap(io, &mut shard)?;
@@ -197,7 +198,7 @@ impl Coordinator {
                 }
             }
             ShardEvent::Granted(granted) => self.publish(shard, |view| view.granted = granted),
-            ShardEvent::Full(full) => self.note_full(shard, from, full),
+            ShardEvent::Space(space) => self.note_space(shard, from, space),
             ShardEvent::Listens(address) => self.note_listening(io, shard, from, address),
             ShardEvent::Log(Some(why)) => _ = self.troubles.insert(from, why),
             ShardEvent::Log(None) => _ = self.troubles.remove(&from),
@@ -213,14 +214,14 @@ impl Coordinator {
         Some(if own.port() == 0 { own.with_port(listens.port()) } else { own.clone() })
     }
 
-    /// Puts this node's own address and zone into the address book.
+    /// Puts this node's own address and site into the address book.
     fn state(&mut self, io: &mut dyn Io, shard: &mut Shard) {
         let Identity { incarnation, joined, .. } = self.record.identity;
         if let Some(address) = self.advertised() {
             self.book.state(
                 (incarnation, joined),
                 address,
-                &self.options.zone,
+                self.options.site(),
                 shard.network.directory_key(),
             );
             self.share_book(io, shard);
@@ -260,13 +261,13 @@ impl Coordinator {
         }
     }
 
-    /// Records whether the disk of a shard is full.
-    fn note_full(&mut self, shard: &mut Shard, from: ShardId, full: bool) {
-        self.full.insert(from, full);
-        let any = self.full.values().any(|full| *full);
-        let is_known = any || self.full.len() == self.view.shards as usize;
-        if is_known && self.view.full != Some(any) {
-            self.publish(shard, |view| view.full = Some(any));
+    /// Records a shard's part of the disk.
+    fn note_space(&mut self, shard: &mut Shard, from: ShardId, space: ShardSpace) {
+        self.spaces.insert(from, space);
+        let usage = space.usage(self.spaces.values(), self.view.disk.is_some_and(|disk| disk.is_full));
+        let is_known = usage.is_full || self.spaces.len() == self.view.shards as usize;
+        if is_known && self.view.disk.is_none_or(|before| usage.differs_from(&before)) {
+            self.publish(shard, |view| view.disk = Some(usage));
         }
     }
 
@@ -332,11 +333,23 @@ impl Coordinator {
         }
         self.hellos.insert(hello.node, hello);
         let initial_members = self.options.nodes.iter().map(|(n, _)| *n);
-        if first && initial_members.filter(|n| *n != self.options.node).all(|n| self.hellos.contains_key(&n))
+        // A hello names the host only once its node listens.
+        let has_stated = |node| self.hellos.get(&node).is_some_and(|hello| hello.statement.is_some());
+        if first
+            && initial_members.filter(|n| *n != self.options.node).all(has_stated)
+            && self.host_mates().is_none()
         {
             return self.bootstrap(io, shard);
         }
         Ok(())
+    }
+
+    /// Two other initial members that are on one host. The core's first voters would then fail together.
+    fn host_mates(&self) -> Option<[&Hello; 2]> {
+        let named = || self.hellos.values().filter(|hello| !hello.host().is_empty());
+        named().find_map(|one| {
+            Some([one, named().find(|other| other.node > one.node && other.host() == one.host())?])
+        })
     }
 
     /// Bootstraps the cluster. This node has the lowest id, and every other initial member has sent a hello without a
@@ -425,6 +438,14 @@ impl Coordinator {
         }
         if !self.refusals.is_empty() {
             return Some(format!("the cluster is not bootstrapped yet; {}", refused()));
+        }
+        if let Some([one, other]) = self.host_mates() {
+            return Some(format!(
+                "the cluster is not bootstrapped: the initial members {} and {} are on the host {}. List one node of each host in [cluster] nodes",
+                one.node,
+                other.node,
+                one.host()
+            ));
         }
         let missing: Vec<String> = (self.options.nodes.iter())
             .filter(|(node, _)| *node != self.options.node && !self.hellos.contains_key(node))

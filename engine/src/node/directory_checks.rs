@@ -65,14 +65,16 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
 /// Refuses to create the data directory unless the options allow that. If every node created one, they would bootstrap a
 /// second cluster.
 pub(crate) fn may_create(options: &Options) -> Result<(), Error> {
-    if options.creates || options.joins {
+    // A host with several drives has mount points. An empty one would put the WAL on the root disk.
+    if options.creates || options.joins && options.host.is_empty() {
         return Ok(());
     }
-    let why = "it is missing or empty. If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. A new or emptied node of a running cluster starts with `tidelog serve --join`";
+    let why = "it is missing or empty. If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. For a new or emptied node of a running cluster, run `tidelog init --config FILE --join ADDRESS`";
     refuse(options, why.into())
 }
 
-/// Creates the data directory of a node of a new cluster, as `tidelog init` does. The node does not start.
+/// Creates the data directory of a node, as `tidelog init` does. The node does not start. With `Config::joins`, it will
+/// wait for a running cluster to admit it.
 ///
 /// # Errors
 /// If the directory is that of a node already, is not empty, or cannot be written.

@@ -76,6 +76,12 @@ pub(crate) fn is_lacking(local: &PartitionReplica) -> bool {
     local.replica.status().environment.is_plain || local.id != PartitionId::CORE && is_cut_off
 }
 
+/// Whether a member has just answered that its state machine has stopped.
+pub(crate) fn has_stopped(leader: &PartitionReplica, node: NodeId, now: Monotonic) -> bool {
+    let member = leader.replica.configuration().member(node);
+    member.and_then(|member| leader.copies.answer_of(member, now)) == Some(StateCopy::Stopped)
+}
+
 /// Judges the replica's own copy.
 fn own(local: &PartitionReplica, now: Monotonic) -> StateCopy {
     let Some(machine) = local.applier.machine() else { return StateCopy::Plain };
@@ -172,7 +178,7 @@ pub(crate) fn check(
             false => members.member(node).and_then(|member| leader.copies.answer_of(member, now)),
         };
         let is_gone = copy.is_none() && !is_connected(node);
-        let marks = map.and_then(|map| map.marks(node)).filter(|marks| marks.leaves);
+        let marks = map.and_then(|map| map.node(node)).filter(|marks| marks.leaves);
         let was_plain = is_gone && current.is_some_and(|(_, held)| held.machines.is_plain(node));
         let is_lost = copy.is_none() && current.is_some_and(|(map, held)| map.is_lost(&held.members, node));
         (!is_lost).then(|| MemberTransition {

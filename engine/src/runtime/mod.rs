@@ -39,7 +39,7 @@ pub(crate) fn prepare(
     transport: MakeTransport,
     machines: MachineFactory,
 ) -> Result<(Arc<Assembly>, Vec<UnstartedShard>), Error> {
-    let options = Options::from(config);
+    let options = Options { boot_id: tidelog_io::Machine::boot_id(), ..Options::from(config) };
     let (plan, shards, lock) = checks::on_own_thread(|| {
         let plan = back_end::plan(config);
         let checks::StartChecks { mut io, shards } =

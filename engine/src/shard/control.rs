@@ -8,10 +8,11 @@ use super::network::Network;
 use super::replicas::Replicas;
 use crate::control::{
     AdmissionAction, BalancerView, ClusterNodes, ControlActions, ControlPlane, CoreView, MemberChange,
-    ReplicaSet, ReplicaView, check_members, sites,
+    ReplicaSet, ReplicaSizes, ReplicaView, check_members, sites,
 };
 use crate::mailbox::origin::Origin;
 use crate::model::options::Options;
+use crate::model::space::{ShardSpace, SpaceRequirement};
 use crate::model::transport::ExpulsionReason;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::schedule::Partitions;
@@ -21,9 +22,9 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{ChangeRefused, Configuration, DiskHealth};
-use tidelog_io::Io;
+use tidelog_io::{Io, Space};
 use tidelog_metadata::{Command, Core, Goal, Members, PartitionMap};
-use tidelog_types::{Address, Clock, Generation, Index, LogId, NodeId, PartitionId, Position};
+use tidelog_types::{Address, Clock, Generation, LogId, NodeId, PartitionId, Position};
 
 const CORE: PartitionId = PartitionId::CORE;
 
@@ -84,12 +85,10 @@ impl ControlHost<'_> {
         if self.stop.has_begun() {
             return;
         }
-        let own = (self.options.node, self.options.shards);
         let view = BalancerView {
             replicas: &open.replicas.partitions,
             map: self.node.map.as_deref(),
             is_disk_steady: open.disk.health == DiskHealth::Steady,
-            step: &|voters| self.network.addresses.step(own, voters),
         };
         let transfers = self.plane.balancer.check(clock, &view);
         let (replicas, _, mut cx) = open.split(io, self.network, clock);
@@ -119,11 +118,33 @@ impl ControlHost<'_> {
         if self.plane.controller.leaders_are_due(now) {
             self.check_leaders(io, map);
         }
-        // A node that is alone has no other place for its replicas, and no space to waste on saying so.
-        let node_full = self.node.full.filter(|full| !full || self.network.addresses.iter().nth(1).is_some());
-        let disks = (self.plane.balancer.stable_fullness(now), node_full);
-        if let Some(report) = self.plane.controller.report_disk(now, map, disks, shard_events) {
-            self.plane.commands.push(report);
+        let usage = self.node.disk.filter(|_| self.has_peers(map));
+        self.plane
+            .commands
+            .extend(usage.and_then(|usage| self.plane.controller.report_disk(now, map, usage)));
+    }
+
+    /// A node that is alone has no other place for its replicas, and no space to waste on reports.
+    fn has_peers(&self, map: &PartitionMap) -> bool {
+        map.register().iter().any(|(node, it)| node != self.options.node && !it.left)
+    }
+
+    /// Reports a count of the replicas, for a shard on a disk with this `space`.
+    pub(super) fn report_sizes(
+        &mut self,
+        sizes: ReplicaSizes,
+        disk: Space,
+        shard_events: &mut Vec<ShardEvent>,
+    ) {
+        let space = ShardSpace {
+            disk,
+            taken_bytes: self.state.log_bytes(),
+            used_bytes: sizes.bytes.saturating_add(SpaceRequirement::of(self.options).least_bytes),
+            is_full: self.plane.balancer.stable_fullness(self.clock.now),
+        };
+        self.plane.controller.report_space(space, shard_events);
+        if !sizes.resized.is_empty() && self.node.map.as_ref().is_some_and(|map| self.has_peers(map)) {
+            self.plane.commands.push(Command::ReportSizes(sizes.resized));
         }
     }
 
@@ -158,6 +179,7 @@ impl ControlHost<'_> {
             let is_fresh = replica.replica().fresh_since(clock).is_some();
             Some(CoreView {
                 replica,
+                wall: clock.wall,
                 is_current: is_fresh && marks.applied == marks.high_water && replica.core().is_some(),
                 nodes: ClusterNodes::new(
                     self.options.node,
@@ -400,11 +422,8 @@ impl ReplicaView for PartitionReplica {
         self.replica().has_caught_up(node, clock)
     }
 
-    fn bytes_to_copy(&self) -> Option<u64> {
-        let replica = self.replica();
-        let first = replica.marks().low_water;
-        let needs_snapshot = first > Index(1) && replica.log().snapshot() != Position::ZERO;
-        (!needs_snapshot).then(|| replica.log().bytes_from(first))
+    fn has_stopped_machine(&self, node: NodeId, clock: Clock) -> bool {
+        copies::has_stopped(self, node, clock.now)
     }
 
     fn has_machine(&self) -> bool {

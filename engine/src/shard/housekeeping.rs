@@ -166,6 +166,8 @@ impl Shard {
     pub(super) fn follow_peers(&mut self, io: &mut dyn Io) {
         self.with_replicas(io, Replicas::process_heartbeats);
         if let Some(open) = self.state.open_mut() {
+            let is_taken = open.wal.free_bytes().is_some_and(|free| self.node.is_disk_taken(free));
+            open.replicas.release_logs(&mut open.wal, self.clock.now, is_taken);
             self.population.follow_members(io, open, &mut self.network, self.clock);
         }
         self.poll_new_partitions(io);
@@ -181,7 +183,9 @@ impl Shard {
                 open.map(|(replicas, mut cx)| move |left| replicas.transfer_leaderships(&mut cx, left));
             self.stop.advance(self.clock.now, self.options.replication.heartbeat, transfer);
         }
+        let counted = self.disk.space.reported().and_then(|disk| Some((self.monitor.take_sizes()?, disk)));
         let mut host = self.control_host();
+        counted.into_iter().for_each(|(sizes, disk)| host.report_sizes(sizes, disk, shard_events));
         host.balance_leaders(io);
         host.run_controller(io, shard_events);
         self.send_commands(io);

@@ -73,6 +73,12 @@ impl Address {
         other
     }
 
+    /// Whether it is an address of loopback, or the name `localhost`. Other names are not resolved.
+    pub fn is_loopback(&self) -> bool {
+        self.socket().is_some_and(|socket| socket.ip().to_canonical().is_loopback())
+            || self.name() == Some("localhost")
+    }
+
     /// Whether it stands for all addresses of a host, as `0.0.0.0` does. Nobody can connect to it from elsewhere.
     pub fn is_wildcard(&self) -> bool {
         self.socket().is_some_and(|socket| socket.ip().is_unspecified())

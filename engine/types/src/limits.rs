@@ -24,9 +24,15 @@ pub const SEGMENT_BYTES_MAX: u64 = 4 << 30;
 pub const APPEND_BYTES_MAX: usize = 3 << 20;
 /// Most voters of a partition.
 pub const VOTERS_MAX: usize = 9;
+/// Most nodes of a cluster. Each is a member of the consistent core.
+pub const NODES_MAX: usize = 120;
+/// Most channels of one shard to the shards of other nodes.
+pub const CHANNELS_MAX: usize = 512;
+/// Most shards of a node.
+pub const SHARDS_MAX: u32 = 64;
 /// Most members of a partition that get its log and have no vote.
-pub const LEARNERS_MAX: usize = 64;
-/// Most bytes of a zone's name.
+pub const LEARNERS_MAX: usize = NODES_MAX;
+/// Most bytes of the name of a zone, or of a host.
 pub const ZONE_BYTES_MAX: usize = 64;
 /// Most partitions that the logs of a cluster have together.
 pub const PARTITIONS_MAX: u64 = 1 << 16;

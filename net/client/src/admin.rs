@@ -87,6 +87,8 @@ impl RecoveryError {
 pub struct Admin {
     client: Client,
     time_max: Duration,
+    /// The nodes that leave or are drained together.
+    group: Vec<NodeId>,
     report: Arc<dyn Fn(&ChangeProgress) + Send + Sync>,
 }
 
@@ -99,7 +101,7 @@ impl core::fmt::Debug for Admin {
 impl Admin {
     /// Creates an `Admin` that sends its requests through `client`.
     pub fn new(client: Client) -> Admin {
-        Admin { client, time_max: Duration::from_secs(3600), report: Arc::new(|_| {}) }
+        Admin { client, time_max: Duration::from_secs(3600), group: Vec::new(), report: Arc::new(|_| {}) }
     }
 
     /// Sets the time after which a change of the nodes ends with [`Error::Unknown`](crate::Error::Unknown). The default
@@ -107,6 +109,13 @@ impl Admin {
     #[must_use]
     pub fn within(self, time_max: Duration) -> Admin {
         Admin { time_max, ..self }
+    }
+
+    /// Makes [`Admin::remove`] and [`Admin::drain`] give their order for all these nodes at once, such as those of one host.
+    /// No replica then moves from one of them to another. Each call still waits only for its own node.
+    #[must_use]
+    pub fn together(self, group: Vec<NodeId>) -> Admin {
+        Admin { group, ..self }
     }
 
     /// Sets the function that hears, about ten times a second, what a change of the nodes waits for.

@@ -3,7 +3,8 @@
 use crate::{Client, ClientRequest, Error, Pending, Target};
 use core::time::Duration;
 use tidelog_metadata::{
-    Account, AccountChange, Answer, Command, NodeProgress, NodeView, Outcome, PartitionView, Query,
+    Account, AccountChange, Answer, ClusterSettings, Command, NodeProgress, NodeView, Outcome, PartitionView,
+    Query,
 };
 use tidelog_protocol::{InvalidReason, Level, Outcome as Effect, Reply, RequestError, UnavailableReason};
 use tidelog_types::{Index, NodeId, PartitionId, PrincipalId};
@@ -80,7 +81,26 @@ impl ConsistentCore {
         })
     }
 
-    /// Returns the settings that operators have made for nodes. Nodes without such settings are omitted.
+    /// Returns the settings of the cluster.
+    pub fn settings(&self) -> Pending<ClusterSettings> {
+        self.query(Query::Nodes(NodeId::MAX), Level::Linearizable, |answer| match answer {
+            Answer::Nodes { settings, .. } => Some(settings),
+            _ => None,
+        })
+    }
+
+    /// Sets the absence after which a node's replicas move to other nodes (15 s to 7 days, or zero for never), and the usage
+    /// above which replicas leave a disk (30 to 100 percent). `None` keeps a setting.
+    pub fn set(&self, heal_after: Option<Duration>, disk_high_percent: Option<u8>) -> Pending<u64> {
+        self.command(Command::Set { heal_after_ms: heal_after.map(millis), disk_high_percent })
+    }
+
+    /// Announces that nodes may be away for this time, so that their replicas stay. Zero ends a maintenance.
+    pub fn maintain(&self, nodes: Vec<NodeId>, time: Duration) -> Pending<u64> {
+        self.command(Command::Maintain { nodes, time_ms: millis(time) })
+    }
+
+    /// Returns the nodes with their sites, disks and marks. A single node that nobody has marked is not listed.
     pub fn nodes(&self) -> Pending<Vec<NodeView>> {
         self.all(Query::Nodes(NodeId(0)), |answer| match answer {
             Answer::Nodes { nodes, next, .. } => Some((nodes, next.map(Query::Nodes))),
@@ -273,4 +293,8 @@ pub(crate) fn unknown() -> Error {
     Error::Unknown {
         why: "the command is in the log of the consistent core, but its outcome is not known: another node leads since, or the command could not be applied. Look at the state, and at `tidelog status`".into(),
     }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

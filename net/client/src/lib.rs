@@ -82,8 +82,9 @@ pub use options::ClientOptions;
 pub use tidelog_api::public::*;
 pub use tidelog_io::{BackEnd, BackEndError};
 pub use tidelog_metadata::{
-    Account, AccountChange, Change, Claim, EVERY_CLIENT, Grant, GroupView, KeyView, LeaseView, Members,
-    NodeProgress, NodeView, Order, PartitionView, Quota, Reason, Right, Task,
+    Account, AccountChange, Brake, Change, Claim, ClusterSettings, Disk, DiskReport, DiskUsage, EVERY_CLIENT,
+    Grant, GroupView, KeyView, LeaseView, Members, NodeProgress, NodeView, Order, PartitionView, Quota,
+    Reason, Right, Site, Standing, Task,
 };
 #[cfg(feature = "tls")]
 pub use tidelog_tls as tls;

@@ -94,6 +94,8 @@ fn of_command(command: Command) -> Requirement {
         Command::DeleteLog { log, .. } => own("delete a log", GrantSubject::Log(log)),
         Command::SealLog { log } => own("seal a log", GrantSubject::Log(log)),
         Command::Drain { .. } => admin("drain a node"),
+        Command::Maintain { .. } => admin("announce a maintenance"),
+        Command::Set { .. } => admin("change the settings of the cluster"),
         Command::Remove { .. } => admin("remove a node"),
         Command::Move { .. } | Command::Cancel(_) | Command::Freeze(_) => admin("direct moves"),
         Command::NameOrphans { .. } => admin("name orphans"),
@@ -110,6 +112,10 @@ fn of_command(command: Command) -> Requirement {
         | Command::ReportDisk { .. }
         | Command::Draw(_)
         | Command::Tick
+        | Command::ReportSizes(_)
+        | Command::Prefer(_)
+        | Command::Absent(_)
+        | Command::Refuse { .. }
         | Command::Bootstrap { .. }
         | Command::Admit { .. }
         | Command::Confirm(_)

@@ -6,7 +6,6 @@ use tidelog::internal::bootstrap::{BootstrapRecord, Hello};
 use tidelog::internal::openings::OPENINGS_MAX;
 use tidelog::internal::roster::Roster;
 use tidelog_protocol::frame::{FrameHeader, FrameKind, WireError, put_frame};
-use tidelog_types::limits::ZONE_BYTES_MAX;
 use tidelog_types::{Address, NodeId, envelope};
 
 /// A peer's hello, and the fields that belong to the connection. The order of the fields is the format.
@@ -71,7 +70,7 @@ impl PeerHello {
         let has_all_ports = h.shard_count > 1 && u32::try_from(h.ports.len()) == Ok(h.shard_count);
         require(h.ports.is_empty() || has_all_ports, "number of ports")?;
         require(h.feature_level.max(h.feature_level_used) <= LEVEL_MAX, "feature level")?;
-        require(h.statement.as_ref().is_none_or(|it| it.zone.len() <= ZONE_BYTES_MAX), "zone")?;
+        require(h.statement.as_ref().is_none_or(|it| it.site.is_valid()), "site")?;
         require(self.known.len() <= KNOWN_MAX, "number of known nodes")?;
         require(self.roster.is_valid(), "number of nodes on the roster")?;
         let named = match self.introduces {

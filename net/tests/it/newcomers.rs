@@ -27,7 +27,7 @@ fn cluster_with_waiting_node() -> Cluster {
 
 /// The statement of a node at the address of this machine.
 fn statement(cluster: &Cluster, machine: u64, number: u64) -> Statement {
-    Statement { number, address: cluster.address(machine).into(), zone: String::new(), key: None }
+    Statement { number, address: cluster.address(machine).into(), site: Default::default(), key: None }
 }
 
 /// Makes a node send this statement in its hellos from now on.
@@ -53,7 +53,7 @@ fn a_statement_is_adopted_after_a_dial_back_and_never_against_a_live_channel() {
     let named = |name: &str| Statement {
         number: 2,
         address: format!("{name}:{PORT}").parse().unwrap(),
-        zone: "a".into(),
+        site: Default::default(),
         key: None,
     };
     for name in ["three", "two"] {

@@ -122,7 +122,7 @@ fn the_documented_hello_and_its_bounds() {
         |it| it.hello.feature_level_used = 1 << 16,
         |it| it.hello.openings = it.hello.openings.repeat(65),
         |it| it.hello.bootstrapped.as_mut().unwrap().members.clear(),
-        |it| it.hello.statement.as_mut().unwrap().zone = "z".repeat(65),
+        |it| it.hello.statement.as_mut().unwrap().site.zone = "z".repeat(65),
         |it| it.known = vec![it.known[0].clone(); 161],
     ];
     for spoil in spoils {
@@ -222,7 +222,11 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
                 statement: (h[4] % 2 == 1).then(|| tidelog::internal::address_book::Statement {
                     number: w[3],
                     address: format!("db{}:{}", h[2], h[3] % 60_000).parse().unwrap(),
-                    zone: "z".repeat(h[3] as usize % 65),
+                    site: tidelog::internal::address_book::Site {
+                        zone: "z".repeat(h[3] as usize % 65),
+                        host: "h".repeat(h[2] as usize % 65),
+                        shards: h[1] as u32 % 65,
+                    },
                     key: None,
                 }),
                 bootstrapped: bootstrapped.map(|(cluster, members)| BootstrapRecord {

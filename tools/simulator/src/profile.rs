@@ -131,6 +131,9 @@ pub(crate) struct Profile {
     pub(crate) later_nodes: Vec<u64>,
     /// Whether the nodes of a scenario know each other by host names.
     pub(crate) host_names: bool,
+    /// The numbers of hosts and of zones over which the nodes of a scenario are dealt in turn, or 0 if they name none.
+    pub(crate) hosts: u64,
+    pub(crate) zones: u64,
     /// Whether the nodes prove their names to each other, and so keep a roster.
     pub(crate) certificates: bool,
     /// Whether leaderships move without a fault: when clients ask for it, and to spread them over the nodes.
@@ -147,7 +150,7 @@ pub(crate) struct Profile {
     pub(crate) failing_cores: Vec<u64>,
     core_fault: fn(&[u8]),
     /// The number of shards of each node, if any has several.
-    shards: Vec<u32>,
+    pub(crate) shards: Vec<u32>,
     /// The capacity of each node's disk, if it is small: slightly more than the configuration needs.
     pub(crate) disk_bytes: Option<u64>,
 }
@@ -219,6 +222,8 @@ impl Profile {
             joined_node: None,
             later_nodes: Vec::new(),
             host_names: false,
+            hosts: 0,
+            zones: 0,
             certificates: false,
             transfers: false,
             leases: None,
@@ -625,6 +630,7 @@ impl Profile {
         scrub.every = self.scrub_every;
         admin.slow_write = Duration::from_millis(100);
         admin.cursor_bytes = 1 << 30;
+        let dealt = |count| node.checked_rem(count).map_or(String::new(), |number| format!("n{number}"));
         Options {
             node: NodeId(node),
             shard: ShardId(0),
@@ -636,7 +642,9 @@ impl Profile {
             cluster_name: "simulated".into(),
             nodes: nodes.into_iter().map(|(node, address)| (node, address.into())).collect(),
             seeds: Vec::new(),
-            zone: String::new(),
+            zone: dealt(self.zones),
+            host: dealt(self.hosts),
+            boot_id: String::new(),
             joins: false,
             partitions: self.partitions,
             replicas: self.replication,

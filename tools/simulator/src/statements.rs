@@ -63,7 +63,7 @@ impl Statements {
         for (node, address) in &mut options.nodes {
             *address = self.address_by(world, node.0, if node.0 == own { &self.moves } else { &self.listed });
         }
-        options.zone = self.zones.get(&own).cloned().unwrap_or_default();
+        self.zones.get(&own).into_iter().for_each(|zone| options.zone.clone_from(zone));
         options.seeds = self.seeds.get(&own).cloned().unwrap_or_default();
     }
 }

@@ -103,6 +103,7 @@ pub(super) struct NodeMetrics {
     pub(super) reports: Vec<Arc<ShardReport>>,
     pub(super) is_live: bool,
     pub(super) is_ready: bool,
+    pub(super) process: super::process::ProcessUsage,
 }
 
 impl NodeMetrics {
@@ -135,6 +136,21 @@ impl Collector for NodeMetrics {
             "The time at which the node's certificate expires.",
         );
         family(out, about, expiry.map(|ms| (Labels::new(), ms as f64 / 1e3)))?;
+        let process = &self.process;
+        for (name, kind, help, value) in [
+            ("process_cpu_seconds_total", Counter, "Processor time of the process.", process.cpu_seconds),
+            (
+                "process_resident_memory_bytes",
+                Gauge,
+                "Resident memory of the process.",
+                process.resident_bytes,
+            ),
+            ("process_open_fds", Gauge, "Open file descriptors.", process.descriptors),
+            ("process_max_fds", Gauge, "The limit on file descriptors.", process.descriptors_max),
+            ("disk_size_bytes", Gauge, "Bytes of the data directory's file system.", process.disk_bytes),
+        ] {
+            family(out, (name, kind, help), value.map(|value| (Labels::new(), value)))?;
+        }
         for (name, kind, help, value) in OF_SHARDS {
             family(out, (name, kind, help), self.reports.iter().map(|r| (vec![shard(r)], value(r))))?;
         }

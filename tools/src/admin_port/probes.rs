@@ -39,7 +39,7 @@ pub(super) fn readiness(
     reports: &[Arc<ShardReport>],
     live: Check,
     waiting: Option<String>,
-) -> [(&'static str, Check); 5] {
+) -> [(&'static str, Check); 6] {
     let unless = |fails: bool, why: &str| if fails { Err(why.to_owned()) } else { Ok(()) };
     let disk = reports.iter().find_map(|report| {
         let is_unwell = |kind| {
@@ -54,6 +54,10 @@ pub(super) fn readiness(
         (
             "staying",
             unless(reports.iter().any(|report| report.leaves), "the node stops, or leaves its cluster"),
+        ),
+        (
+            "caught_up",
+            unless(reports.iter().any(|report| !report.has_caught_up), "replicas lack committed entries"),
         ),
         ("disk", disk.map_or(Ok(()), |symptom| Err(symptom.text.clone()))),
     ]
@@ -93,8 +97,10 @@ mod tests {
             let checks = readiness(report.map(Arc::new).as_slice(), Ok(()), waiting);
             Vec::from_iter(checks.into_iter().filter(|(_, check)| check.is_err()).map(|(name, _)| name))
         };
-        let with = |kind| filled!(ShardReport { symptoms: vec![filled!(Symptom { kind })] });
+        let with =
+            |kind| filled!(ShardReport { has_caught_up: true, symptoms: vec![filled!(Symptom { kind })] });
         assert_eq!(failing(None, None), ["recovered"]);
+        assert_eq!(failing(Some(ShardReport::default()), None), ["caught_up"]);
         assert_eq!(failing(Some(with(SymptomKind::PeerUnreachable)), Some("joins".into())), ["admitted"]);
         assert_eq!(failing(Some(with(SymptomKind::DiskFull)), None), ["disk"]);
         assert_eq!(

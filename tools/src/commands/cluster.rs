@@ -1,6 +1,7 @@
 //! `tidelog cluster`. `raise` raises the feature level of a cluster whose nodes were all updated.
 
 mod health;
+mod settings;
 mod time;
 
 use super::ClusterArgs;
@@ -33,6 +34,9 @@ pub(crate) enum Command {
     /// Show whether everything is served, what is at risk, slow or stuck, and what to do
     #[command(after_help = health::EXAMPLES)]
     Health(health::Args),
+    /// Show or change when absent nodes are healed, and how full disks may get
+    #[command(after_help = settings::EXAMPLES)]
+    Set(settings::Args),
     /// Let a cluster use the new features of the version that its nodes run
     #[command(after_help = RAISE_EXAMPLES)]
     Raise(RaiseArgs),
@@ -67,6 +71,7 @@ struct RaiseLine {
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let args = match command {
         Command::Health(args) => return health::run(&args),
+        Command::Set(args) => return settings::run(&args),
         Command::Raise(args) => args,
         Command::AcceptTime(args) => return time::run(&args),
     };

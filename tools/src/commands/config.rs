@@ -1,6 +1,9 @@
 //! `tidelog config`: writes, checks, shows and explains a configuration.
 
+mod cores;
 mod init;
+
+pub(crate) use init::{FIRST_PORT, PORTS_APART};
 
 use crate::disk_space::DiskSpace;
 use crate::failure::{Exit, Failure};
@@ -22,7 +25,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Write a configuration file with comments
+    /// Write a configuration file with comments, or one for each drive of a host
     #[command(after_help = init::EXAMPLES)]
     Init(init::Args),
     /// Check a configuration and its data directory, and list all errors and warnings. Exit code 2 on errors
@@ -134,6 +137,16 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
         let diagnostics = vec![Diagnostic { at: None, key: "node.cores".into(), value, problem }];
         return Err(ConfigError::Invalid { origin: file.display().to_string(), diagnostics });
     }
+    let refusals =
+        tidelog_net::internal::setting_refusals(&config).into_iter().map(|refusal| refusal.to_string());
+    let is_nowhere =
+        config.advertised().is_none().then(|| "the node has no address: set node.listen".to_owned());
+    let diagnostic =
+        |problem| Diagnostic { at: None, key: "node.id".into(), value: config.node.id.to_string(), problem };
+    let diagnostics = Vec::from_iter(refusals.chain(is_nowhere).map(diagnostic));
+    if !diagnostics.is_empty() {
+        return Err(ConfigError::Invalid { origin: file.display().to_string(), diagnostics });
+    }
     if let Ok(shards) = shards(&mut *io, &options) {
         config.check_shards(shards).map_err(|error| match error {
             ConfigError::Invalid { mut diagnostics, .. } => {
@@ -152,8 +165,7 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
         }
         Ok(None) if !config.node.create => {
             let warning = complain(
-                "it is missing or empty: run `tidelog init`, or start the node with `tidelog serve --join`"
-                    .into(),
+                "it is missing or empty: run `tidelog init`, with --join for a running cluster".into(),
             );
             config.warnings.push(warning);
         }

@@ -1,22 +1,30 @@
 //! `tidelog init`: creates the data directory of a node.
 
+use crate::disk_space::DiskSpace;
 use crate::failure::{Exit, Failure};
 use crate::output::OutputArgs;
 use serde::Serialize;
 use std::path::PathBuf;
 use tidelog::config::Config;
 
+/// The file in a data directory that has the addresses of `init --join`, until the node is admitted.
+pub(crate) const SEEDS_FILE: &str = "seeds";
+
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog init --config node.toml
 
 Run it once on each node of a new cluster, and then `tidelog serve`. `serve` refuses an empty directory, so that nodes \
-whose volumes are not mounted do not bootstrap a second cluster. A node that joins a running cluster needs no `init`.";
+whose volumes are not mounted do not bootstrap a second cluster. \
+With --join, the node waits for `tidelog member add` or `tidelog member replace` instead of bootstrapping.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Configuration file of the node
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
+    /// Create the directory for a node that joins a running cluster: addresses of some of its nodes
+    #[arg(long, value_name = "A,B,C", value_delimiter = ',', value_parser = crate::flag::address)]
+    join: Vec<tidelog::Address>,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -29,9 +37,26 @@ struct InitOutput<'a> {
 }
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
-    let config = Config::load(&args.config)?;
+    let mut config = Config::load(&args.config)?;
+    config.joins = !args.join.is_empty();
+    if !config.joins && config.own().is_none() {
+        let why =
+            format!("node {} is not among [cluster] nodes, so it can only join: add --join", config.node.id);
+        return Err(Failure::usage(why));
+    }
+    if let Some(trouble) =
+        DiskSpace::of(&config).ok().filter(DiskSpace::is_too_small).and_then(|space| space.trouble)
+    {
+        return Err(Failure::failed(format!("the disk of {} is {trouble}", config.node.data_dir.display())));
+    }
     crate::owner::become_owner_of(crate::disk_space::nearest(&config.node.data_dir))?;
     tidelog::init(&config).map_err(Failure::failed)?;
+    if config.joins {
+        let (path, lines) =
+            (config.node.data_dir.join(SEEDS_FILE), args.join.iter().map(|seed| format!("{seed}\n")));
+        std::fs::write(&path, lines.collect::<String>())
+            .map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))?;
+    }
     let (node, cluster) = (config.node.id.get(), &config.cluster.name);
     let data_dir = &config.node.data_dir.to_string_lossy();
     let text = format!("created {data_dir} for node {node} of cluster {cluster:?}");

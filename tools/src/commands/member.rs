@@ -7,6 +7,7 @@ pub(crate) mod forecast;
 pub(crate) mod orders;
 pub(crate) mod partitions;
 pub(crate) mod recover;
+pub(crate) mod target;
 
 use super::ClusterArgs;
 use super::log::{COPY_TIMEOUT, CORE_TIMEOUT, LogArgs, named};
@@ -36,7 +37,9 @@ const ADD_EXAMPLES: &str = "Examples:
   tidelog member add 4 --address 127.0.0.1:7104 --cluster 127.0.0.1:7101
 
 The node is started with `tidelog serve --join` first, and --address says where it waits. It joins the cluster, and gets its \
-share of the partitions by itself: `tidelog partition list` shows that.";
+share of the partitions by itself: `tidelog partition list` shows that.
+
+`tidelog member add --host db4` adds all nodes that wait on that host, at the ports that `tidelog config init` has given them.";
 const REMOVE_EXAMPLES: &str = "Examples:
   tidelog member remove 4 --dry-run --cluster 127.0.0.1:7101
   tidelog member remove 4 --cluster 127.0.0.1:7101
@@ -59,10 +62,10 @@ pub(crate) enum Command {
     /// List the members of each partition, and the id of its configuration
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
-    /// Add a node to the cluster
+    /// Add a node, or the nodes of a host, to the cluster
     #[command(after_help = ADD_EXAMPLES)]
-    Add(orders::AdmitArgs),
-    /// Remove a node from the cluster
+    Add(orders::AddArgs),
+    /// Remove a node, or the nodes of a host, from the cluster
     #[command(after_help = REMOVE_EXAMPLES)]
     Remove(orders::RemoveArgs),
     /// Replace a node's lost data directory with a new one
@@ -319,8 +322,8 @@ impl MembersClient<'_> {
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::List(args) => list(&args),
-        Command::Add(args) => orders::admit(&args, None),
-        Command::Replace(args) => orders::admit(&args.node, Some(&args)),
+        Command::Add(args) => orders::add(&args),
+        Command::Replace(args) => orders::replace(&args),
         Command::Remove(args) => orders::remove(&args),
     }
 }

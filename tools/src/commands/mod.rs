@@ -60,6 +60,11 @@ impl ClusterArgs {
         Client::connect(self.options()?).map_err(Failure::failed)
     }
 
+    /// Starts a client that has the certificates of this cluster, for nodes that are no members yet.
+    pub(crate) fn connect_to(&self, addresses: Vec<Address>) -> Result<Client, Failure> {
+        Client::connect(pki::secure(ClientOptions::at(addresses), self.tls.files())?).map_err(Failure::failed)
+    }
+
     /// The settings of a client of this cluster.
     pub(crate) fn options(&self) -> Result<ClientOptions, Failure> {
         let name = self.cluster_name.clone().unwrap_or_default();

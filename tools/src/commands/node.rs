@@ -1,11 +1,13 @@
 //! `tidelog node`: lists the nodes, drains a running one, or adopts the data directory of a stopped one.
 
 pub(super) mod list;
+mod maintain;
 
 use super::ClusterArgs;
 use super::member::MembersClient;
 use super::member::forecast::{self, DryRunArgs};
 use super::member::orders::{OrderWatch, failure};
+use super::member::target::NodeOrHost;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer, count};
@@ -50,7 +52,7 @@ drained then, and goes on. The last node that is not drained cannot be drained."
 const UNDRAIN_EXAMPLES: &str = "Example:
   tidelog node undrain 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
-The node gets leaderships back when no partition has changed its leader for `replication.balance_after`.";
+This also ends a removal, and makes the cluster trust a failed node again. The node gets leaderships back when no partition has changed its leader for `replication.balance_after`.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
@@ -63,6 +65,9 @@ pub(crate) enum Command {
     /// Let a drained node lead and hold partitions again
     #[command(after_help = UNDRAIN_EXAMPLES)]
     Undrain(UndrainArgs),
+    /// Announce that a node or a host will be away, so that its replicas stay
+    #[command(after_help = maintain::EXAMPLES)]
+    Maintain(maintain::Args),
     /// Declare that a data directory was moved here, so that the node starts on it
     #[command(after_help = ADOPT_EXAMPLES)]
     Adopt(AdoptArgs),
@@ -79,9 +84,8 @@ pub(crate) struct DrainArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct UndrainArgs {
-    /// The node
-    #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
-    node: u64,
+    #[command(flatten)]
+    target: NodeOrHost,
     #[command(flatten)]
     cluster: ClusterArgs,
     /// How long to wait for the node: for its answer, and with `drain` until it leads nothing
@@ -145,6 +149,7 @@ struct AdoptionLine {
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let args = match command {
         Command::List(args) => return list::run(&args),
+        Command::Maintain(args) => return maintain::run(&args),
         Command::Adopt(args) => args,
         Command::Drain(args) => return drain(&args.node, true, args.keep_replicas),
         Command::Undrain(args) => return drain(&args, false, false),
@@ -175,29 +180,45 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Drains a node and waits until it leads and holds nothing that others can take, or undrains it.
+/// Drains nodes and waits until they lead and hold nothing that others can take, or undrains them.
 fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
+    let (watch, nodes) = (OrderWatch::new(&cluster, args.timeout), args.target.nodes(&cluster.client)?);
     if args.plan.dry_run {
-        cluster.expect_member(args.node)?;
-        let removal = OrderWatch::new(&cluster, args.timeout).admin(|_| {}).removal(NodeId(args.node));
-        if drained && removal.wait().map_err(failure)? == Removal::Last {
-            let why =
-                format!("node {} cannot be drained: no other node could take over its partitions", args.node);
-            return Err(Failure::failed(why).advise("add a node, or undrain one"));
+        for &node in &nodes {
+            cluster.expect_member(node.get())?;
+            let removal = watch.admin(|_| {}).together(nodes.clone()).removal(node);
+            if drained && removal.wait().map_err(failure)? == Removal::Last {
+                let why =
+                    format!("node {node} cannot be drained: no other node could take over its partitions");
+                return Err(Failure::failed(why).advise("add a node, or undrain one"));
+            }
         }
         return forecast::show(
             &cluster,
             &args.output,
-            CoreCommand::Drain { node: NodeId(args.node), drained },
-            None,
+            nodes.iter().map(|&node| CoreCommand::Drain { node, drained }),
         );
     }
-    let (watch, node) = (OrderWatch::new(&cluster, args.timeout), args.node);
     watch.nodes()?;
+    nodes
+        .iter()
+        .try_for_each(|node| watch_drain(args, &watch, (node.get(), &nodes), drained, keep_replicas))?;
+    Ok(Exit::Done)
+}
+
+/// Gives the order for a `group` of nodes, and waits for one of them.
+fn watch_drain(
+    args: &UndrainArgs,
+    watch: &OrderWatch<'_>,
+    (node, group): (u64, &[NodeId]),
+    drained: bool,
+    keep_replicas: bool,
+) -> Result<(), Failure> {
     let (tell, told) = mpsc::channel();
     let admin =
         watch.admin(move |waiting| waiting.drained.into_iter().for_each(|progress| _ = tell.send(progress)));
+    let admin = admin.together(group.to_vec());
     let watched =
         if drained { admin.drain(NodeId(node), keep_replicas) } else { admin.undrain(NodeId(node)) }.wait();
     drop(admin);
@@ -218,7 +239,7 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
         _ => {}
     }
     out.flush()?;
-    watched.map(|_| Exit::Done).map_err(failure)
+    watched.map(drop).map_err(failure)
 }
 
 fn line_of(directory: String, adoption: &Adoption) -> AdoptionLine {

@@ -20,7 +20,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog config init n4.toml --id 4 --name dev --set node.listen=127.0.0.1:7104
   tidelog serve --config n4.toml --join 127.0.0.1:7101,127.0.0.1:7102
 
-The data directory must exist: `tidelog init` creates it. With --dev, --join or [node] create = true, the node creates it.
+The data directory must exist: `tidelog init` creates it. With --dev or [node] create = true, the node creates it. So it does with \
+--join, unless node.host is set: a drive may not be mounted.
 
 With --join, a new or an emptied node joins a running cluster. It waits until `tidelog member add` or `tidelog member replace` \
 admits it. Later starts need no --join. With it, a node finds a cluster whose addresses have all changed: one node that answers is enough.
@@ -114,7 +115,9 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     }
     let announcer = Announcer::new();
     config.joins = !args.join.is_empty();
-    config.seeds = args.join;
+    let seeds_file = config.node.data_dir.join(super::init::SEEDS_FILE);
+    let stored = std::fs::read_to_string(&seeds_file).unwrap_or_default();
+    config.seeds = args.join.into_iter().chain(stored.lines().filter_map(|line| line.parse().ok())).collect();
     config.as_later_version = args.as_later_version;
     tracing::info!(directory = %config.node.data_dir.display(), "opening");
     let (port, admin) = AdminPort::start(&config)?;
@@ -132,6 +135,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         ReadyLine { event: "ready", node, addresses, admin, recovered_ms, recovery: ready.recovery };
     // A node that was stopped while it waited was never ready.
     if serves.is_ok() {
+        // The node knows its peers now. A file that stays only names further addresses to try.
+        _ = std::fs::remove_file(seeds_file);
         announcer.say(&serving);
     }
     watch(&engine, |why| match why {

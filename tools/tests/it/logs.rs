@@ -193,7 +193,11 @@ fn bad_input_gets_a_clear_error_and_changes_nothing() {
         ("log alter a", 2, "nothing to change"),
         ("read --log a --from 2 --to 1", 2, "--from 2 is behind --to 1"),
         ("log create b --partitions 65536", 1, "more partitions, not for 65536"),
-        ("log create b --replicas 2", 1, "2 replicas need as many nodes, and the cluster has 1"),
+        (
+            "log create b --replicas 2",
+            1,
+            "2 replicas need as many nodes on different hosts, and the cluster has 1",
+        ),
         ("log alter a --replicas 2", 1, "2 replicas need as many nodes"),
         ("log alter sealed --partitions 2", 1, "the log sealed is sealed and takes no more partitions"),
         ("read --log a --from 1@7", 1, "the position is not from this log's history"),

@@ -7,6 +7,7 @@ mod processes;
 mod architecture;
 mod cli;
 mod frozen;
+mod hosts;
 mod links;
 mod logs;
 mod monitoring;

@@ -227,6 +227,53 @@ fn nodes_with_full_disks_vote() {
     cluster.assert_all_sound();
 }
 
+/// Regression: a full node dropped all repairs, so its core never came to a deletion that would have freed the disk.
+#[test]
+fn a_full_node_repairs_its_consistent_core() {
+    const VALUE: &str = "the entry that is damaged";
+    let (disk, mut cluster) = (Disk::new(170 << 20).expect(NEEDS_ROOT), Cluster::prepare(&Shape::default()));
+    cluster.move_data(3, disk.at.join("data"));
+    cluster.start_until_led();
+    let client = Client::connect(ClientOptions::new(vec![cluster.address(3)])).expect("a client");
+    let is_current = || {
+        let question =
+            ClientRequest::query(PartitionId::CORE, Query::Leases(0).encode(), Level::Linearizable);
+        client.request(question.at(Target::Node(NodeId(3)))).wait().ok()
+    };
+    cluster.done(&["core", "put", "key", VALUE]);
+    wait_for("the entry to reach node 3", is_current);
+    fill(&disk.at.join("filler"));
+    fill_log(&mut cluster, 3, "full", &mut Vec::new());
+    cluster.kill_all();
+    let files = std::fs::read_dir(disk.at.join("data/shard-0000"))
+        .expect("the WAL")
+        .map(|file| file.expect("a file").path());
+    let damage = |file: &std::path::PathBuf| {
+        let at =
+            std::fs::read(file).ok()?.windows(VALUE.len()).position(|bytes| bytes == VALUE.as_bytes())?;
+        crate::aim::try_flip(file, at as u64, 0)
+    };
+    assert!(files.filter_map(|file| damage(&file)).count() > 0, "the entry is on the disk");
+
+    // The peers come only when the disk counts as full again.
+    cluster.begin(3);
+    let waits_for_space = |status: serde_json::Value| {
+        status["waits"].as_array()?.iter().any(|wait| wait["kind"] == "space").then_some(())
+    };
+    wait_for("the node to lack space", || waits_for_space(cluster.status(3)?));
+    (1..=2).for_each(|node| cluster.begin(node));
+    wait_for("the core of node 3 to go on", is_current);
+    cluster.stop();
+}
+
+#[test]
+fn init_refuses_a_disk_that_is_smaller_than_the_segments() {
+    let (disk, mut cluster) = (Disk::tmpfs(32 << 20).expect(NEEDS_ROOT), Cluster::prepare(&Shape::default()));
+    cluster.move_data(1, disk.at.join("data"));
+    crate::command::tidelog(&["init", "--config", cluster.place(1).config_name()]).refused(1, &["too small"]);
+    assert!(!disk.at.join("data").exists());
+}
+
 fn generation(cluster: &Cluster, node: u64) -> u64 {
     let generation = || cluster.partition(node, 0)?["generation"].as_u64();
     wait_for("a node's generation", generation)

@@ -4,6 +4,9 @@ use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Load, judge, last_acked, read_partition};
 use crate::node::free_address;
+use std::time::Duration;
+use tidelog_net::{Client, ClientOptions};
+use tidelog_types::PartitionId;
 
 /// Shards of nodes 1, 2 and 3.
 const SHARDS: [u64; 3] = [2, 1, 4];
@@ -42,6 +45,33 @@ fn a_node_needs_the_addresses_of_all_its_shards() {
     assert!(!place.data.exists(), "nothing is made for a node that cannot listen");
 }
 
+/// Regression: the limit on connections was divided among the shards, although a client needs them all.
+#[test]
+fn two_hundred_clients_reach_each_of_32_shards_with_the_default_limits() {
+    let mut cluster = Cluster::prepare(&Shape { nodes: 1, partitions: 32, ..Shape::default() });
+    let (first, place) = (cluster.address(1), cluster.place(1));
+    let others: String = (1..32).map(|_| format!(", \"{}\"", free_address())).collect();
+    place.edit("[node]\n", "[node]\nshards = 32\n");
+    // The test's segments are small. The WAL keeps as many of them open as it would of the default ones.
+    place.edit("[wal]\n", "[wal]\nbudget = \"1GiB\"\n");
+    place.edit(&format!("address = \"{first}\""), &format!("addresses = [\"{first}\"{others}]"));
+    cluster.start_all();
+    let options = ClientOptions::new(vec![first]).timeout(Duration::from_secs(60));
+    let clients = Vec::from_iter((0..200).map(|_| Client::connect(options.clone()).expect("a thread")));
+    for client in &clients {
+        let appends = Vec::from_iter((0..32).map(|id| client.partition_by_id(PartitionId(id)).append("x")));
+        appends.into_iter().for_each(|append| _ = append.wait().expect("every shard takes the client"));
+    }
+    // Each shard holds the connections of all clients at once.
+    let reports = &cluster.status(1).expect("the node runs")["reports"];
+    let connections = |shard: usize| {
+        let mut queues = reports[shard]["queues"].as_array()?.iter();
+        queues.find(|queue| queue["name"] == "client_connections")?["used"].as_u64()
+    };
+    assert!((0..32).all(|shard| connections(shard) >= Some(200)), "{reports}");
+    cluster.stop();
+}
+
 #[test]
 fn the_status_shows_each_queue_in_its_fullest_shard() {
     let cluster = start();
@@ -55,7 +85,7 @@ fn the_status_shows_each_queue_in_its_fullest_shard() {
     assert_eq!(named(3, "cache_bytes")["shard"], 1, "the shard with the load");
     assert_eq!(named(2, "peer_shards")["used"], 2 + 4);
     let limit = |node| named(node, "client_connections")["limit"].as_u64().expect("a number");
-    assert_eq!(limit(3), limit(2) / 4, "a shard has its share");
+    assert_eq!(limit(3), limit(2), "the limit is that of each shard");
 
     let table = tidelog(&["status", "--bounds", "--cluster", &address]);
     for bound in bounds(3) {

@@ -81,6 +81,7 @@ impl Replica {
         let end = append.prev.index.plus(append.count).max(base.index);
         self.clear_snapshot_need();
         self.verified = self.verified.max(end);
+        self.has_been_current |= append.high_water <= self.verified;
         self.commit(append.high_water.min(self.verified), effects);
         self.notify_former_members(effects);
         // Confirm only up to this append's end, so that the reply waits for no later writes.
@@ -117,6 +118,7 @@ impl Replica {
             if !self.accept_leader(clock, from.node, generation, effects) {
                 return;
             }
+            self.has_been_current |= high_water <= self.verified;
             self.commit(high_water.min(self.verified), effects);
             self.notify_former_members(effects);
             let matched = self.verified.min(self.counted());

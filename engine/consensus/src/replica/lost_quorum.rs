@@ -227,13 +227,14 @@ mod tests {
     use super::*;
     use crate::{Config, Configuration, RestoredState};
 
-    /// A recovery kept two voters beside 64 learners. The node could not read that entry, and never started again.
+    /// A recovery kept two voters beside the most learners. The node could not read that entry, and never started again.
     #[test]
     fn a_recovery_keeps_no_more_learners_than_its_entry_can_name() {
         let nodes = |ids: core::ops::RangeInclusive<u64>| ids.map(NodeId).collect::<Vec<_>>();
-        let added = Position::new(Index(1), Generation(1));
+        let (added, last) =
+            (Position::new(Index(1), Generation(1)), 3 + tidelog_types::limits::LEARNERS_MAX as u64);
         let config = Config {
-            configuration: Configuration::new(nodes(1..=3)).changed(added, &nodes(1..=3), &nodes(4..=67)),
+            configuration: Configuration::new(nodes(1..=3)).changed(added, &nodes(1..=3), &nodes(4..=last)),
             session_expiry: Duration::ZERO,
             fences_kept: 1,
             ..crate::fixtures::config()
@@ -245,7 +246,7 @@ mod tests {
         replica.prepare_recovery(clock, prepared, NodeId(1), effects).unwrap();
         let mut extend_from =
             |kept| replica.recover_alone(clock, Position::ZERO, prepared, &nodes(kept), effects);
-        assert_eq!(extend_from(2..=67), Err(NoRecovery::TooMany));
-        assert_eq!(extend_from(2..=65), Ok(Position::new(Index(1), prepared.plus_eras(1))));
+        assert_eq!(extend_from(2..=last), Err(NoRecovery::TooMany));
+        assert_eq!(extend_from(2..=last - 2), Ok(Position::new(Index(1), prepared.plus_eras(1))));
     }
 }

@@ -149,6 +149,8 @@ pub struct Replica {
     pending: LazyBox<PendingMarks>,
     /// The last index known to match the leader of `generation`. It is 0 until an append of that leader matches.
     verified: Index,
+    /// Whether the log has reached the high-water mark of a leader since the start.
+    has_been_current: bool,
 
     contact: LeaderContact,
     timer: ElectionTimer,
@@ -202,6 +204,7 @@ impl Replica {
             log,
             pending: LazyBox::NONE,
             verified: Index::ZERO,
+            has_been_current: false,
             contact: LeaderContact::new(clock.now, silence),
             timer: ElectionTimer::new(seed, clock.now),
             membership: Arc::new(membership),

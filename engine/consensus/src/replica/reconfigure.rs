@@ -387,7 +387,7 @@ fn is_possible(voters: &[NodeId], learners: &[NodeId]) -> Result<(), &'static st
     if !(1..=VOTERS_MAX).contains(&voters.len()) {
         Err("a partition has 1 to 9 voters")
     } else if learners.len() > LEARNERS_MAX {
-        Err("a partition has at most 64 learners")
+        Err("a partition has at most 120 learners")
     } else if !sorted(voters) || !sorted(learners) {
         Err("members are named once, in ascending order")
     } else if learners.iter().any(|node| voters.contains(node)) {
@@ -397,4 +397,4 @@ fn is_possible(voters: &[NodeId], learners: &[NodeId]) -> Result<(), &'static st
     }
 }
 
-const _: () = assert!(VOTERS_MAX == 9 && LEARNERS_MAX == 64, "the messages above say so");
+const _: () = assert!(VOTERS_MAX == 9 && LEARNERS_MAX == 120, "the messages above say so");

@@ -47,6 +47,8 @@ pub struct Status {
     pub vote: Option<NodeId>,
     /// Whether the replica is a quiesced follower, which expects no messages from its leader.
     pub quiesced: bool,
+    /// Whether it leads, or has had all entries that a leader had committed at some time since its start.
+    pub has_been_current: bool,
     /// Whether the replica is excluded, because it lost entries that it had confirmed.
     pub excluded: bool,
     /// Whether the replica was removed from its partition. It is then inactive, and its data may be deleted.
@@ -129,6 +131,7 @@ impl Replica {
             stall_transfer_target: leader.and_then(|leader| leader.stall_transfer.target()),
             vote: self.vote,
             quiesced: self.contact.is_quiesced(),
+            has_been_current: self.has_been_current || leader.is_some(),
             excluded: self.excluded,
             removed: self.removed,
             contradicted: self.incidents.contradicted.is_some_and(|generation| generation >= self.generation),

@@ -37,6 +37,11 @@ impl Machine {
         Machine::under(Path::new("/"))
     }
 
+    /// The random id that the kernel has drawn at its boot, or nothing if it is not known. Containers share it.
+    pub fn boot_id() -> String {
+        read(Path::new("/proc/sys/kernel/random/boot_id")).unwrap_or_default()
+    }
+
     /// Describes the machine whose `proc` and `sys` are in `root`.
     pub fn under(root: &Path) -> Machine {
         let field = |file: &str, names: &[&str]| {

@@ -7,6 +7,8 @@
 use super::PartitionMap;
 use crate::catalog::{FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name};
 use crate::command::{ITEMS_MAX, Outcome};
+use crate::disks::DiskMark;
+use crate::loads::Loads;
 use crate::plan::PlacementNode;
 use crate::query::LogView;
 use crate::table::PartitionEntry;
@@ -32,7 +34,7 @@ impl PartitionMap {
             return false;
         }
         let sites = nodes.iter().take(ITEMS_MAX).map(|node| (*node, PlacementNode { is_up: true })).collect();
-        let hosts = u32::try_from(self.hosts(&sites).count()).unwrap_or(u32::MAX);
+        let hosts = self.hosts(&sites);
         self.replication = spec.replicas.unwrap_or(REPLICAS_USUAL).min(hosts).max(1);
         self.version += 1;
         // A recovery may have lost the first such command. The id is random, and its truncation is intended.
@@ -64,8 +66,7 @@ impl PartitionMap {
             }
             None => {}
         }
-        let nodes = u32::try_from(self.hosts(sites).count()).unwrap_or(u32::MAX);
-        let replicas = self.replication.max(REPLICAS_USUAL).min(nodes.max(1));
+        let replicas = self.replication.max(REPLICAS_USUAL).min(self.hosts(sites).max(1));
         self.shape(
             LogInfo { settings: spec.settings, ..LogInfo::new(id, name, owner, 0, replicas) },
             spec,
@@ -117,10 +118,17 @@ impl PartitionMap {
     ) -> Result<LogInfo, LogRefusal> {
         let (before, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
         let is_plain = |node| log.partitions.iter().any(|partition| self.is_plain(partition, node));
-        let hosts: Vec<_> = self.hosts(sites).map(|(node, unfit)| (node, (unfit, is_plain(node)))).collect();
-        let added = self.check_shape(&log, spec, hosts.len())?;
+        let nodes =
+            Vec::from_iter(self.candidates(sites).map(|(node, unfit)| (node, (unfit, is_plain(node)))));
+        let added = self.check_shape(&log, spec, self.hosts(sites))?;
+        let ids = || nodes.iter().map(|(node, _)| *node);
+        let mut loads = Loads::new(self, ids(), |node| self.table.replicas(node));
+        let mut leaders = Loads::new(self, ids(), |node| self.table.preferences(node));
+        // The ids that are left out count as deleted.
+        let skipped = loads.ids_to_skip(self.ids.next(), added);
         let exhausted = || LogRefusal::TooManyPartitions { wanted: added.into(), free: 0 };
-        let first = (added > 0).then(|| self.ids.take(added).ok_or_else(exhausted)).transpose()?;
+        let first = (added > 0).then(|| self.ids.take(skipped + added).ok_or_else(exhausted)).transpose()?;
+        let first = first.map(|first| PartitionId(first.get() + u64::from(skipped)));
 
         self.version += 1;
         for partition in log.partitions.iter() {
@@ -137,7 +145,8 @@ impl PartitionMap {
             }
             log.partitions.push(first, added);
             for (partition, number) in (first.get()..).map(PartitionId).zip(before..spec.partitions) {
-                let held = PartitionEntry::new(log.id, number, self.version, self.place(&hosts, replicas));
+                let initial = self.place(partition, &nodes, replicas, [&mut loads, &mut leaders]);
+                let held = PartitionEntry::new(log.id, number, self.version, initial);
                 self.table.insert(partition, held);
             }
         }
@@ -148,8 +157,8 @@ impl PartitionMap {
         Ok(log)
     }
 
-    /// Checks that a log can get the shape `spec` on so many nodes. Returns the number of partitions to add.
-    fn check_shape(&self, log: &LogInfo, spec: LogSpec, nodes: usize) -> Result<u32, LogRefusal> {
+    /// Checks that a log can get the shape `spec` on so many hosts. Returns the number of partitions to add.
+    fn check_shape(&self, log: &LogInfo, spec: LogSpec, hosts: u32) -> Result<u32, LogRefusal> {
         let invalid = |why: String| Err(LogRefusal::Invalid(why));
         let (before, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
         if spec.partitions == 0 {
@@ -176,11 +185,8 @@ impl PartitionMap {
                 "the largest record of a log has 1 to {PAYLOAD_BYTES_MAX} bytes, not {largest}"
             ));
         }
-        if replicas as usize > nodes && (added > 0 || replicas > log.replicas) {
-            return Err(LogRefusal::TooFewNodes {
-                replicas,
-                nodes: u32::try_from(nodes).unwrap_or(u32::MAX),
-            });
+        if replicas > hosts && (added > 0 || replicas > log.replicas) {
+            return Err(LogRefusal::TooFewNodes { replicas, nodes: hosts });
         }
         let free = PARTITIONS_MAX.saturating_sub(self.table.len() as u64);
         if u64::from(added) > free {
@@ -190,26 +196,46 @@ impl PartitionMap {
     }
 
     /// The nodes that may get new partitions, each with its unfitness: lower is better.
-    fn hosts(&self, sites: &PlacementNodes) -> impl Iterator<Item = (NodeId, (bool, bool, bool))> {
+    fn candidates(&self, sites: &PlacementNodes) -> impl Iterator<Item = (NodeId, [bool; 4])> {
         let staying = sites.iter().filter(|(node, _)| **node != NodeId(0) && !self.leaves(**node));
-        staying.map(|(&node, site)| (node, (!site.is_up, self.is_full(node), self.is_drained(node))))
+        let mark = DiskMark::Refill.percent(self.settings.disk_high_percent);
+        staying.map(move |(&node, site)| {
+            let is_filled = self.disk(node).is_some_and(|disk| disk.report.usage.used_percent > mark);
+            (node, [!site.is_up, self.is_full(node), !self.takes_replicas(node), is_filled])
+        })
     }
 
-    /// Chooses the initial replicas of a partition, the preferred leader first. Each is on the fittest node that is left;
-    /// then in the zone that has the fewest; then on the node with the lowest load.
-    fn place<U: Ord + Copy>(&self, hosts: &[(NodeId, U)], replicas: u32) -> Vec<(NodeId, Incarnation)> {
-        let zone = |node| self.marks(node).map(|marks| &*marks.zone).filter(|zone| !zone.is_empty());
+    /// The number of hosts that may get new partitions.
+    fn hosts(&self, sites: &PlacementNodes) -> u32 {
+        u32::try_from(self.count_hosts(self.candidates(sites).map(|(node, _)| node))).unwrap_or(u32::MAX)
+    }
+
+    /// Chooses the initial replicas of a partition, the first leader first, and counts them. Each is on another host: on
+    /// the fittest node that is left; then in the zone that has the fewest; then on the shard with the lowest load.
+    fn place<U: Ord + Copy>(
+        &self,
+        partition: PartitionId,
+        nodes: &[(NodeId, U)],
+        replicas: u32,
+        [loads, leaders]: [&mut Loads; 2],
+    ) -> Vec<(NodeId, Incarnation)> {
         let mut chosen: Vec<(NodeId, U)> = Vec::new();
         for _ in 0..replicas {
+            let others = || chosen.iter().map(|(other, _)| *other);
+            let is_apart =
+                |&(node, _): &(NodeId, U)| others().all(|it| it != node && !self.share_host(node, it));
             let cost = |&(node, unfit): &(NodeId, U)| {
-                let mates =
-                    chosen.iter().filter(|(other, _)| zone(node).is_some() && zone(*other) == zone(node));
-                (unfit, mates.count(), self.table.load(node).replicas, node)
+                let mates = self
+                    .zone(node)
+                    .map_or(0, |zone| others().filter(|it| self.zone(*it) == Some(zone)).count());
+                (unfit, mates, loads.with(node, partition), node)
             };
-            let best = hosts.iter().copied().filter(|host| !chosen.contains(host)).min_by_key(cost);
+            let best = nodes.iter().copied().filter(is_apart).min_by_key(cost);
             chosen.extend(best);
         }
-        chosen.sort_by_key(|&(node, unfit)| (unfit, self.table.load(node).preferred, node));
+        chosen.sort_by_key(|&(node, unfit)| (unfit, leaders.with(node, partition), node));
+        chosen.iter().for_each(|(node, _)| loads.add(*node, partition, 1));
+        chosen.first().into_iter().for_each(|(node, _)| leaders.add(*node, partition, 1));
         chosen.into_iter().map(|(node, _)| (node, self.directory(node).unwrap_or_default())).collect()
     }
 

@@ -1,8 +1,12 @@
 use super::*;
 use crate::register::tests::set_zone;
-use crate::{Command, Stall, stalls};
+use crate::{Command, DiskReport, DiskUsage, Stall, stalls};
 use proptest::prelude::*;
 use tidelog_types::{Generation, Index};
+
+mod fleet;
+
+const GIB: u64 = 1 << 30;
 
 /// A cluster whose partitions carry out every order at once.
 struct Cluster {
@@ -27,8 +31,9 @@ impl Cluster {
             nodes: (1..=initial_members).map(NodeId).collect(),
         });
         map.apply(Command::Attained(map.all().map(|(id, _)| (id, map.goal(id).unwrap())).collect()));
-        let sites = (1..=initial_members).map(|node| (NodeId(node), PlacementNode { is_up: true })).collect();
-        Cluster { map, sites, entries: 0, moved: 0 }
+        let mut cluster = Cluster { map, sites: BTreeMap::new(), entries: 0, moved: 0 };
+        (1..=initial_members).for_each(|node| cluster.join(node));
+        cluster
     }
 
     fn plan(&self) -> Vec<PlannedChange> {
@@ -44,6 +49,7 @@ impl Cluster {
 
     fn join(&mut self, node: u64) {
         self.sites.insert(NodeId(node), PlacementNode { is_up: true });
+        report_disk(self, node, false);
     }
 
     /// Plans and carries out until nothing is left to do. Returns how many replicas moved.
@@ -89,7 +95,7 @@ impl Cluster {
     }
 
     fn clashes(&self) -> usize {
-        let zone = |node: &NodeId| self.map.marks(*node).map(|marks| marks.zone.clone());
+        let zone = |node: &NodeId| self.map.zone(*node);
         let clash = |held: &PartitionEntry| {
             let zones: BTreeSet<_> = held.members.voters.iter().filter_map(zone).collect();
             held.members.voters.len() - zones.len()
@@ -353,7 +359,7 @@ proptest! {
                 let stays = held.members.voters.iter().any(|node| cluster.map.is_drained(*node));
                 prop_assert!(!stays || open.iter().all(|node| held.members.voters.contains(node)));
             }
-            if cluster.map.marked().all(|(_, marks)| marks.zone.is_empty()) && open.len() >= replication {
+            if cluster.map.nodes().all(|(_, entry)| entry.site.zone.is_empty()) && open.len() >= replication {
                 let loads = cluster.loads();
                 let loads: Vec<usize> = open.iter().map(|node| loads[node]).collect();
                 prop_assert!(loads.iter().max().unwrap() - loads.iter().min().unwrap() <= 1, "{:?}", loads);
@@ -427,6 +433,7 @@ proptest! {
 
 fn admit(cluster: &mut Cluster, node: u64, directory: u64) {
     cluster.map.apply(crate::register::tests::admission(&cluster.map, NodeId(node), Some(directory)));
+    report_disk(cluster, node, false);
 }
 
 #[test]
@@ -500,8 +507,12 @@ proptest! {
     }
 }
 
-fn report_disk(cluster: &mut Cluster, node: u64, full: bool) {
-    cluster.map.apply(Command::ReportDisk { node: NodeId(node), full });
+fn report_disk(cluster: &mut Cluster, node: u64, is_full: bool) {
+    let usage = DiskUsage { is_full, ..DiskUsage::new(1000 * GIB, 1000 * GIB, 0) };
+    cluster.map.apply(Command::ReportDisk {
+        node: NodeId(node),
+        report: DiskReport { usage, ..Default::default() },
+    });
 }
 
 #[test]

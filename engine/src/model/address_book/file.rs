@@ -3,9 +3,8 @@
 use super::{AddressBook, DirectoryStatement};
 use crate::model::roster::Roster;
 use tidelog_types::envelope::FileFormat;
-use tidelog_types::limits::ZONE_BYTES_MAX;
 
-const FORMAT: FileFormat = FileFormat { magic: *b"TIDELOGA", version: 3 };
+const FORMAT: FileFormat = FileFormat { magic: *b"TIDELOGA", version: 4 };
 
 impl AddressBook {
     /// The bytes of the file: the adopted statements and the roster, in whole pages.
@@ -16,7 +15,7 @@ impl AddressBook {
     /// Returns this book with the file's statements added, or `None` if the file is damaged or of another version.
     pub fn with_file(&self, file: &[u8]) -> Option<AddressBook> {
         let (statements, roster): (Vec<DirectoryStatement>, Roster) = FORMAT.decode(file).ok()?;
-        if !roster.is_valid() || statements.iter().any(|it| it.statement.zone.len() > ZONE_BYTES_MAX) {
+        if !roster.is_valid() || statements.iter().any(|it| !it.statement.site.is_valid()) {
             return None;
         }
         let mut book = AddressBook { roster, ..self.clone() };
@@ -34,10 +33,14 @@ mod tests {
     fn the_file_has_the_documented_bytes_and_bound() {
         let file = |zone: &str| {
             let mut own = super::AddressBook::new(NodeId(2), []);
-            own.state((Incarnation(7), false), "a:1".parse().unwrap(), zone, None);
+            let site = super::super::Site { zone: zone.into(), host: "h".into(), shards: 8 };
+            own.state((Incarnation(7), false), "a:1".parse().unwrap(), site, None);
             own.encode()
         };
-        assert_eq!(file("z")[12..35], *b"\x03\0\0\0\x0f\0\0\0\x01\x02\x07\0\x01\x03a:1\x01z\0\0\0\0");
+        assert_eq!(
+            file("z")[12..38],
+            *b"\x04\0\0\0\x12\0\0\0\x01\x02\x07\0\x01\x03a:1\x01z\x01h\x08\0\0\0\0"
+        );
         assert_eq!([64, 65].map(|n| book().with_file(&file(&"z".repeat(n))).is_some()), [true, false]);
     }
 

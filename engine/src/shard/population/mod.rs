@@ -276,7 +276,6 @@ impl Population {
         network: &mut Network,
         clock: Clock,
     ) {
-        open.replicas.release_logs(&mut open.wal, clock.now);
         if !open.outbox.has_news() {
             return;
         }

@@ -2,7 +2,7 @@
 //!
 //! A wrong change of members can take a partition from all nodes that have its records. These records therefore stay in
 //! the WAL for `retention.removed_age`, where the `wal` tools read them. No replica exists for them, so they never vote,
-//! serve or count. They go sooner if the disk is short of space, if they are damaged, or if the node gets another replica
+//! serve or count. They go sooner if the disk is short of space or above the mark of balancing, if they are damaged, or if the node gets another replica
 //! of the partition. The time begins again with each opening of the WAL.
 
 use std::collections::VecDeque;
@@ -43,11 +43,11 @@ impl KeptLogs {
         }
     }
 
-    /// Deletes the logs whose time is over, and all of them if space is short. A shard has a turn at least once a second,
+    /// Deletes the logs whose time is over, and all of them if space is short or the disk `is_taken`. A shard has a turn at least once a second,
     /// so this needs no deadline.
-    pub(in crate::shard) fn release(&mut self, wal: &mut Wal, now: Monotonic) {
+    pub(in crate::shard) fn release(&mut self, wal: &mut Wal, now: Monotonic, is_taken: bool) {
         while let Some(&KeptLog { partition, added, until }) = self.logs.front()
-            && (now >= until || wal.is_short_of_space())
+            && (now >= until || is_taken || wal.is_short_of_space())
             && wal.append_left(partition, added).is_ok()
         {
             tracing::info!(%partition, early = now < until, "the log of the removed replica is deleted");

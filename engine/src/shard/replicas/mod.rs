@@ -979,9 +979,9 @@ impl Replicas {
         }
     }
 
-    /// Deletes the logs of removed replicas whose time is over.
-    pub(super) fn release_logs(&mut self, wal: &mut Wal, now: Monotonic) {
-        self.kept_logs.release(wal, now);
+    /// Deletes the logs of removed replicas whose time is over, or all of them if the disk `is_taken`.
+    pub(super) fn release_logs(&mut self, wal: &mut Wal, now: Monotonic, is_taken: bool) {
+        self.kept_logs.release(wal, now, is_taken);
     }
 
     /// Ends a replica that has left its partition. Its log is kept for `removed_age`.

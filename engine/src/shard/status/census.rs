@@ -3,13 +3,14 @@
 //! A turn counts a few replicas, in proportion to the time that has passed. So neither a turn nor a reader of the report
 //! pays for the number of partitions.
 
+use crate::control::ReplicaSizes;
 use crate::replica::{PartitionReplica, waits};
 use crate::request::{PeerReport, ReplicaCounts};
 use crate::services::Liveness;
 use crate::shard::lifecycle::open_wal::OpenWal;
 use std::time::Duration;
 use tidelog_consensus::{DiskHealth, Peer, Replica};
-use tidelog_metadata::PartitionMap;
+use tidelog_metadata::{ITEMS_MAX, PartitionMap, is_resized};
 use tidelog_types::{Clock, CursorName, Monotonic, NodeId, PartitionId, ReplicatedMs, filled};
 
 /// The time for which one replica is counted, and the most replicas in one turn.
@@ -28,6 +29,14 @@ pub(in crate::shard) struct Count {
     pub(in crate::shard) cursor: Option<(PartitionId, CursorName)>,
     /// The first partition that makes no progress although it has a leader, with the reason.
     pub(in crate::shard) stuck: Option<(PartitionId, &'static str)>,
+    /// The first partition that is led here and has reached its quota, with that quota.
+    pub(in crate::shard) at_quota: Option<(PartitionId, u64)>,
+    /// Whether a replica has not caught up since the start, although it has a leader or may soon hear of one.
+    pub(in crate::shard) catches_up: bool,
+    /// Whether the WAL was open and the partition map known, so that the shard had its replicas. It may have none.
+    pub(in crate::shard) is_whole: bool,
+    /// `None` once the control plane has taken them, and while the WAL is being opened.
+    pub(in crate::shard) sizes: Option<ReplicaSizes>,
 }
 
 /// The pass that is under way, and the result of the last one.
@@ -66,6 +75,10 @@ impl Census {
                 return;
             }
         }
+        if open.is_some() {
+            count.sizes.get_or_insert_default();
+        }
+        count.is_whole = open.is_some() && (map.is_some() || count.replicas.all > 0);
         self.last = count;
     }
 }
@@ -84,8 +97,15 @@ impl Count {
         self.replicas.damaged_entries += log.damaged_entries();
         if replica.status().is_long_leaderless(now) {
             self.replicas.leaderless += 1;
-        } else if self.stuck.is_none() {
-            self.stuck = waits::obstacle(local, now).map(|why| (id, why));
+        } else {
+            self.stuck = self.stuck.or_else(|| waits::obstacle(local, now).map(|why| (id, why)));
+            self.catches_up |= !replica.status().has_been_current;
+        }
+        let (sizes, bytes) = (self.sizes.get_or_insert_default(), log.bytes_from(replica.marks().low_water));
+        sizes.bytes = sizes.bytes.saturating_add(bytes);
+        let known = || map?.held(id).filter(|_| sizes.resized.len() < ITEMS_MAX);
+        if replica.is_leader() && known().is_some_and(|held| is_resized(held.bytes, bytes)) {
+            sizes.resized.push((id, bytes));
         }
         for node in members.voters().iter().chain(members.learners()).filter(|node| **node != own) {
             self.peer(*node);
@@ -93,6 +113,12 @@ impl Count {
         if !replica.is_leader() {
             return;
         }
+        // A retention below the quota makes room by itself.
+        let settings = replica.state().settings();
+        let quota =
+            settings.quota_bytes.filter(|quota| settings.retention_bytes.is_none_or(|kept| kept > *quota));
+        let reached = quota.map(u64::from).filter(|quota| local.bytes() >= *quota);
+        self.at_quota = self.at_quota.or(reached.map(|quota| (id, quota)));
         let is_copy = |node| members.is_voter(node) && !map.is_some_and(|map| map.is_plain(id, node));
         let mut in_sync = usize::from(!replica.status().environment.is_plain);
         for follower in replica.followers() {

@@ -130,6 +130,7 @@ impl<'a> StatusView<'a> {
                 })
                 .collect()
         });
+        let standing = self.node.map.as_ref().map(|map| map.standing(self.options.node)).unwrap_or_default();
         let mut status = filled!(NodeStatus {
             node: self.options.node,
             address: self
@@ -139,6 +140,8 @@ impl<'a> StatusView<'a> {
                 .map(ToString::to_string)
                 .unwrap_or_default(),
             zone: self.options.zone.clone(),
+            host: self.options.host.clone(),
+            boot_id: self.options.boot_id.clone(),
             shards: self.node.shards,
             uptime_ms: ms_since(self.started),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -168,6 +171,9 @@ impl<'a> StatusView<'a> {
             time_step_ms: self.steady.step_ms(),
             stalled_ms: self.disk.health.stalled_ms(),
             drained: self.control.balancer.is_drained(),
+            in_maintenance: standing.maintenance_ms > 0,
+            has_failed: standing.is_failed,
+            disk_used_percent: self.node.disk.map(|disk| disk.used_percent),
             ranks_behind_ms: self.disk.health.behind_ms(),
             stalls: self.disk.health.stalls(),
             waiting_bytes: self.state.open().map_or(0, |open| open.replicas.waiting_bytes() as u64),
@@ -237,7 +243,10 @@ impl<'a> StatusView<'a> {
                     subject: format!("the WAL of shard {}", self.options.shard),
                     waits_for: event.into(),
                     waited_ms,
-                    command: format!("tidelog member remove {}", status.node),
+                    command: match kind {
+                        "space" => "tidelog log trim LOG --before OFFSET".into(),
+                        _ => format!("tidelog member remove {}", status.node),
+                    },
                 })
             }));
         }

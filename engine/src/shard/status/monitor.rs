@@ -5,6 +5,7 @@
 
 use super::census::Census;
 use super::meter::Delays;
+use crate::control::ReplicaSizes;
 use crate::mailbox::metrics::SharedMetrics;
 use crate::model::options::Options;
 use crate::model::space::about;
@@ -116,6 +117,11 @@ impl Monitor {
         reports
     }
 
+    /// Takes the sizes of the last count, once. A shard that waits for space to open its WAL counts as empty.
+    pub(in crate::shard) fn take_sizes(&mut self) -> Option<ReplicaSizes> {
+        self.census.last.sizes.take()
+    }
+
     /// Adds the replicas, the peers and the symptoms to a report, and logs the symptoms that begin or end.
     pub(in crate::shard) fn complete(
         &mut self,
@@ -125,6 +131,11 @@ impl Monitor {
         self.delays.truncate(WINDOW - 1);
         self.delays.push_front(scene.delays);
         report.replicas = self.census.last.replicas;
+        report.has_caught_up =
+            self.last.has_caught_up || self.census.last.is_whole && !self.census.last.catches_up;
+        if scene.is_full && scene.open.is_none() {
+            self.census.last.sizes.get_or_insert_default();
+        }
         self.sample_peers(&mut report, scene);
         let slow_turns = self.slow_turns(report.shard);
         // A shard that seldom runs finds its disk and its peers slow.
@@ -148,6 +159,7 @@ impl Monitor {
             ),
             (SymptomKind::CursorBehind, self.cursor(scene)),
             (SymptomKind::CertificateExpires, expiring(&report, scene.steady)),
+            (SymptomKind::QuotaReached, self.quota(scene)),
         ];
         let own = own.into_iter().filter_map(|(kind, text)| Some(filled!(Symptom { kind, text: text? })));
         let peers =
@@ -292,6 +304,16 @@ impl Monitor {
         }
         let WaitStatus { subject, waits_for, waited_ms, command, .. } = stuck?;
         Some(format!("{subject} has waited {} s for {waits_for}; way out: `{command}`", waited_ms / 1000))
+    }
+
+    fn quota(&self, scene: &SymptomInputs<'_>) -> Option<String> {
+        let (id, quota) = self.census.last.at_quota?;
+        let origin = scene.open?.replicas.origins.get(&id)?;
+        let (log, number) = (&origin.log, origin.number);
+        Some(format!(
+            "partition {number} of the log {log} has reached its quota of {}, and refuses appends",
+            about(quota)
+        ))
     }
 
     fn cursor(&self, scene: &SymptomInputs<'_>) -> Option<String> {

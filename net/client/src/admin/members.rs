@@ -30,6 +30,8 @@ pub struct ChangeProgress {
     pub why: String,
     /// The number of replicas and leaderships that have yet to move, if it is known.
     pub left: Option<u64>,
+    /// The bytes of those replicas, or 0 if they are small or not known.
+    pub left_bytes: u64,
     /// The progress of a drain, if it is known.
     pub drained: Option<DrainProgress>,
 }
@@ -59,7 +61,7 @@ pub enum Removal {
     TooFewNodes {
         /// The most replicas that one of its partitions asks for.
         replicas: usize,
-        /// The other nodes that are not drained.
+        /// One node of each host that has another node which is not drained.
         others: Nodes,
     },
 }
@@ -72,7 +74,7 @@ impl Removal {
                 Some(format!("node {node} is the last node that is not drained, and cannot leave"))
             }
             Removal::TooFewNodes { replicas, others } if !force => Some(format!(
-                "a partition of node {node} has {replicas} replicas, and only {} could hold them without node {node}: {}",
+                "a partition of node {node} has {replicas} replicas, and only {} on different hosts could hold them without node {node}: {}",
                 count(others.len() as u64, "node"),
                 names(others)
             )),
@@ -142,11 +144,11 @@ impl From<Error> for NotDone {
 }
 
 fn later(why: String) -> NotDone {
-    NotDone::Later(ChangeProgress { why, left: None, drained: None })
+    NotDone::Later(ChangeProgress { why, left: None, left_bytes: 0, drained: None })
 }
 
-fn moving(left: u64, why: String) -> NotDone {
-    NotDone::Later(ChangeProgress { why, left: Some(left), drained: None })
+fn moving(left: u64, left_bytes: u64, why: String) -> NotDone {
+    NotDone::Later(ChangeProgress { why, left: Some(left), left_bytes, drained: None })
 }
 
 fn count(number: u64, noun: &str) -> String {
@@ -207,6 +209,14 @@ impl AdminCall {
             }
         })
         .await
+    }
+
+    /// Gives a command for a node, and for all that go with it.
+    async fn order_all(&self, node: NodeId, command: impl Fn(NodeId) -> Command) -> Result<u64, Error> {
+        for other in self.admin.group.iter().filter(|other| **other != node) {
+            self.order(command(*other)).await?;
+        }
+        self.order(command(node)).await
     }
 
     async fn progress(&self, node: NodeId) -> Result<NodeProgress, NotDone> {
@@ -270,7 +280,7 @@ impl AdminCall {
         })
     }
 
-    /// Returns the other nodes of the cluster that are not drained, or `None` if the node is no member and holds nothing.
+    /// Returns one of the other nodes that are not drained for each host, or `None` if the node is no member and holds nothing.
     async fn others(&self, node: NodeId) -> Result<Option<Nodes>, NotDone> {
         let mut others = self.core().await?.all;
         // After a recovery of the core, a lost node is no member and still holds partitions.
@@ -278,7 +288,16 @@ impl AdminCall {
             return Ok(None);
         }
         let nodes = self.client().consistent_core().nodes().await?;
-        nodes.iter().filter(|it| it.drained || it.leaves).for_each(|it| _ = others.remove(&it.node.get()));
+        let mut hosts = std::collections::BTreeSet::new();
+        for it in &nodes {
+            let goes = it.drained
+                || it.leaves
+                || self.admin.group.contains(&it.node)
+                || !others.contains(&it.node.get());
+            if goes || !it.site.host.is_empty() && !hosts.insert(&it.site.host) {
+                others.remove(&it.node.get());
+            }
+        }
         Ok(Some(others))
     }
 
@@ -288,9 +307,11 @@ impl AdminCall {
             self.ask(ClientRequest::admit(node, address.clone(), replaces)).await?;
             match self.progress(node).await? {
                 progress @ NodeProgress { lost: 0, .. } => Ok(progress),
-                NodeProgress { lost, holds, .. } => {
-                    Err(moving(lost, format!("node {node} lacks {lost} of its {}", count(holds, "replica"))))
-                }
+                NodeProgress { lost, holds, lost_bytes, .. } => Err(moving(
+                    lost,
+                    lost_bytes,
+                    format!("node {node} lacks {lost} of its {}", count(holds, "replica")),
+                )),
             }
         })
         .await
@@ -315,14 +336,19 @@ impl AdminCall {
             Removal::NoMember(version) => return Ok(version),
             removal => removal.obstacle(node, force).map_or(Ok(()), |why| Err(refused(why)))?,
         }
-        let version = self.order(Command::Remove { node, force }).await?;
+        let version = self.order_all(node, |node| Command::Remove { node, force }).await?;
         self.until(|| async {
-            match self.progress(node).await?.holds {
+            let NodeProgress { holds, holds_bytes, .. } = self.progress(node).await?;
+            match holds {
                 0 if self.core().await?.all.contains(&node.get()) => {
-                    Err(moving(0, format!("node {node} is still a member of the consistent core")))
+                    Err(moving(0, 0, format!("node {node} is still a member of the consistent core")))
                 }
                 0 => Ok(version),
-                holds => Err(moving(holds, format!("node {node} still holds {}", count(holds, "partition")))),
+                holds => Err(moving(
+                    holds,
+                    holds_bytes,
+                    format!("node {node} still holds {}", count(holds, "partition")),
+                )),
             }
         })
         .await
@@ -336,7 +362,7 @@ impl AdminCall {
                 "node {node} is not drained: no other node could take over its partitions"
             )));
         } else if moves {
-            self.order(Command::Drain { node, drained }).await?;
+            self.order_all(node, |node| Command::Drain { node, drained }).await?;
         }
         self.until(|| async {
             let leads = match self.ask(ClientRequest::drain(node, drained)).await {
@@ -347,14 +373,15 @@ impl AdminCall {
                 Err(_) if moves => 0,
                 Err(error) => return Err(later(error.to_string())),
             };
-            let mut progress = DrainProgress { leads, holds: None, keeps: None };
+            let (mut progress, mut left_bytes) = (DrainProgress { leads, holds: None, keeps: None }, 0);
             if moves && drained {
-                // A replica stays if its partition has more replicas than there are other nodes.
+                // A replica stays if its partition has more replicas than there are hosts for them.
                 let keeps =
                     self.replicas_wanted(node).await?.iter().filter(|wanted| **wanted > others).count()
                         as u64;
-                let holds = self.progress(node).await?.holds.saturating_sub(keeps);
-                (progress.holds, progress.keeps) = (Some(holds), Some(keeps));
+                let NodeProgress { holds, holds_bytes, .. } = self.progress(node).await?;
+                (progress.holds, progress.keeps) = (Some(holds.saturating_sub(keeps)), Some(keeps));
+                left_bytes = if keeps == 0 { holds_bytes } else { 0 };
             }
             let why = match progress.holds {
                 _ if !drained => return Ok(progress),
@@ -368,6 +395,7 @@ impl AdminCall {
             Err(NotDone::Later(ChangeProgress {
                 why,
                 left: Some(leads + progress.holds.unwrap_or(0)),
+                left_bytes,
                 drained: Some(progress),
             }))
         })

@@ -263,14 +263,14 @@ fn nothing_is_asked_before_every_survivor_has_been_without_a_leader_for_long() {
     assert!(matches!(prepare(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { .. })));
 }
 
-/// A core of five voters and 64 learners loses three voters.
+/// A core of five voters and the most learners loses three voters.
 #[test]
 fn no_more_replicas_are_kept_than_a_configuration_has_learners() {
-    let voters = [101, 102, 103, 104, 105];
-    let mut nodes: Vec<_> = (1..=64).chain([101, 102]).map(|id| survivor(id, &voters, 90)).collect();
-    let mut recovery = plan_among(&nodes).accept_losing([103, 104, 105]).unwrap();
+    let (voters, most) = ([201, 202, 203, 204, 205], tidelog_types::limits::LEARNERS_MAX);
+    let mut nodes: Vec<_> = (1..=most as u64).chain([201, 202]).map(|id| survivor(id, &voters, 90)).collect();
+    let mut recovery = plan_among(&nodes).accept_losing([203, 204, 205]).unwrap();
     let Request::Admin(Admin::Recover { kept, .. }) = prepare(&mut recovery, &mut nodes) else { panic!() };
-    assert!(kept.len() == 64 && kept.contains(&NodeId(101)), "{kept:?}");
+    assert!(kept.len() == most && kept.contains(&NodeId(201)), "{kept:?}");
 }
 
 #[test]

@@ -175,7 +175,7 @@ fn a_node_reports_only_itself_and_its_own_replicas() {
     let core = tidelog_metadata::Core::bootstrap([vec![NodeId(1)]], 1);
     let members = core.map().held(P).unwrap().members.clone();
     for report in [
-        Command::ReportDisk { node: NodeId(1), full: true },
+        Command::ReportDisk { node: NodeId(1), report: Default::default() },
         Command::Report(vec![(P, members)]),
         Command::Confirm(vec![(P, 1)]),
         Command::Attained(vec![(P, tidelog_metadata::Goal { deleted: true, ..Default::default() })]),

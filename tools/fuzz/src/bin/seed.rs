@@ -180,11 +180,12 @@ fn main() {
 /// Writes what nodes send to each other, and what they store of it.
 fn peers(write: impl Fn(String, &[u8])) {
     let (key, address) = (Some(DirectoryKey([7; 32])), "db:7101".parse().expect("an address"));
-    let statement = Statement { number: 1, address, zone: "a".into(), key };
+    let site = tidelog_metadata::Site { zone: "a".into(), host: "b".into(), shards: 1 };
+    let statement = Statement { number: 1, address, site, key };
     let roster =
         Roster { version: 2, access_version: 1, members: [(NodeId(2), (Incarnation(2), key))].into() };
     let (mut hello, mut book, mut sent) = (tidelog_fuzz::peer_hello(2), AddressBook::default(), Vec::new());
-    book.state((Incarnation(2), false), statement.address.clone(), &statement.zone, key);
+    book.state((Incarnation(2), false), statement.address.clone(), statement.site.clone(), key);
     write("peer_files/addresses".into(), &book.encode()[..128]);
     write("peer_files/peers".into(), &PeerOpenings::default().encode()[..64]);
     (hello.hello.statement, hello.roster) = (Some(statement), roster);

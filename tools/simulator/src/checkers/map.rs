@@ -1,4 +1,4 @@
-//! The partition map of the consistent core, as the nodes have it (invariant 24).
+//! The partition map of the consistent core, as the nodes have it (invariants 24 and 50).
 //!
 //! The same version of the map is equal on every node. On one node, the version never goes back while the WAL stays
 //! open and the core's replica is the same one.
@@ -8,7 +8,7 @@ use crate::cluster::Node;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::Shard;
 use tidelog_metadata::{PartitionMap, Reason};
-use tidelog_types::{PartitionId, Position};
+use tidelog_types::{NodeId, PartitionId, Position};
 
 /// The opening of a node's WAL, and the entry that added its replica of the core. A new replica begins with an empty
 /// map.
@@ -55,6 +55,13 @@ impl MapChecker {
         ensure(17, bug.is_none(), || format!("the consistent core of node {} has failed: {bug:?}", node.id))?;
         let Some(map) = MapChecker::of(node) else { return Ok(()) };
         let core = node.process.as_ref().and_then(|process| process.shard().replica(PartitionId::CORE));
+        // A host never changes its name here.
+        let are_apart = |voters: &[NodeId]| {
+            let hosts = Vec::from_iter(voters.iter().filter_map(|node| map.host(*node)));
+            ensure(50, BTreeSet::from_iter(&hosts).len() == hosts.len(), || {
+                format!("two of the voters {voters:?} share a host")
+            })
+        };
         let (run_id, version) = ((node.run_id_of(0), core.map(|core| core.member().added)), map.version());
         let before = self.seen.insert(node.id, (run_id, version));
         if before == Some((run_id, version)) {
@@ -64,7 +71,10 @@ impl MapChecker {
         ensure(24, !goes_back, || {
             format!("node {}: the map went back from {before:?} to {version}", node.id)
         })?;
+        core.into_iter().try_for_each(|core| are_apart(core.configuration().voters()))?;
+        map.all().try_for_each(|(_, held)| are_apart(&held.members.voters))?;
         for (partition, order) in map.orders() {
+            are_apart(&order.to.voters)?;
             let id = (partition.get(), order.number);
             self.orders.insert(id);
             if order.reason == Reason::Operator {

@@ -58,12 +58,14 @@ impl Client {
 
 fn draw_command(random: &mut Random, partition: PartitionId, nodes: &[u64]) -> Command {
     let node = NodeId(random.pick(nodes).copied().unwrap_or(1));
-    match random.below(14) {
+    match random.below(16) {
         0 | 1 => Command::Drain { node, drained: true },
         // Undrain too. If most nodes are drained, no operator can move anything.
         2 | 3 => Command::Drain { node, drained: false },
         4 => Command::Cancel(partition),
         5 => Command::Freeze(random.below(3) == 0),
+        6 => Command::Set { heal_after_ms: Some(15_000), disk_high_percent: None },
+        7 => Command::Maintain { nodes: vec![node], time_ms: random.below(10_000) },
         _ => {
             let to = NodeId(random.pick(nodes).copied().unwrap_or(1));
             Command::Move { partition, from: node, to }

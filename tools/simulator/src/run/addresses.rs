@@ -67,13 +67,14 @@ impl Run {
             for other in nodes {
                 let process = self.cluster.nodes.get(other).and_then(|node| node.process.as_ref());
                 let held = process.and_then(|process| process.shard().addresses().stated(NodeId(id)));
-                let held = held.map(|held| (held.statement.address.clone(), held.statement.zone.clone()));
+                let held =
+                    held.map(|held| (held.statement.address.clone(), held.statement.site.zone.clone()));
                 if held != stated {
                     return Err(format!("node {id} states {stated:?}, and node {other} has {held:?}"));
                 }
             }
             let recorded = self.leading_map().and_then(|map| map.statement(NodeId(id)));
-            let recorded = recorded.map(|it| (it.address, it.zone));
+            let recorded = recorded.map(|it| (it.address, it.site.zone));
             if recorded != stated {
                 return Err(format!("node {id} states {stated:?}, and the core has {recorded:?}"));
             }

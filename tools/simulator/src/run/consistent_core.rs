@@ -3,7 +3,7 @@
 use super::{Run, SECOND};
 use crate::checkers::{MapChecker, Verdict, broken, ensure};
 use std::collections::BTreeMap;
-use tidelog_metadata::{Command, Order, PartitionMap};
+use tidelog_metadata::{ClusterSettings, Command, Order, PartitionMap};
 use tidelog_types::{NodeId, PartitionId};
 
 /// The time limit for partitions to settle.
@@ -82,21 +82,28 @@ impl Run {
     /// Checks that all partitions have settled, and reverts any remaining operator commands.
     pub(super) fn rests(&mut self) -> Result<(), String> {
         let map = self.leading_map().ok_or("the core has no leader")?;
-        let marked: Vec<NodeId> = map.marked().map(|(node, _)| node).collect();
+        let marked: Vec<NodeId> =
+            map.nodes().map(|(node, _)| node).filter(|node| !map.takes_replicas(*node)).collect();
         for node in &marked {
             self.workload.command_core(&Command::Drain { node: *node, drained: false });
         }
         if map.is_frozen() {
             self.workload.command_core(&Command::Freeze(false));
         }
-        if !marked.is_empty() || map.is_frozen() {
+        // Later trials keep a node away on purpose.
+        let usual = ClusterSettings::default();
+        if map.settings() != usual {
+            let heal_after_ms = Some(usual.heal_after_ms);
+            self.workload.command_core(&Command::Set { heal_after_ms, disk_high_percent: None });
+        }
+        if !marked.is_empty() || map.is_frozen() || map.settings() != usual {
             return Err(format!("{marked:?} have marks"));
         }
         if let Some((partition, order)) = map.orders().next() {
             return Err(format!("partition {partition} moves: {order:?}"));
         }
-        let mut loads: BTreeMap<NodeId, usize> =
-            self.profile.nodes.iter().map(|node| (NodeId(*node), 0)).collect();
+        // The replicas of each shard, by the number of its node's shards and its own number.
+        let mut loads: BTreeMap<(u32, u64), BTreeMap<u64, usize>> = BTreeMap::new();
         for (partition, held) in map.all() {
             let leader = self.checkers.leader(partition.get());
             let replica = leader.and_then(|leader| self.cluster.replica(leader, partition));
@@ -116,12 +123,25 @@ impl Run {
             if held.members.voters.len() < held.replicas as usize {
                 return Err(format!("partition {partition} lacks a replica: {held:?}"));
             }
-            held.members.voters.iter().for_each(|node| *loads.entry(*node).or_default() += 1);
+            // A plain node gets only the replicas that no other node can take.
+            for &node in self.profile.nodes.iter().filter(|node| !self.profile.states.is_plain(**node)) {
+                let shards = self.profile.shards_of(node);
+                let alike = loads.entry((shards, partition.get() % u64::from(shards))).or_default();
+                *alike.entry(node).or_default() += usize::from(held.members.voters.contains(&NodeId(node)));
+            }
         }
-        // A plain node gets only the replicas that no other node can take.
-        loads.retain(|node, _| !self.profile.states.is_plain(node.0));
-        let spread = loads.values().max().unwrap_or(&0) - loads.values().min().unwrap_or(&0);
-        if spread > 1 { Err(format!("the loads are not level: {loads:?}")) } else { Ok(()) }
+        // Balancing does not fill a small disk beyond its mark.
+        let has_room =
+            |node: &u64| map.disk(NodeId(*node)).is_none_or(|disk| disk.report.usage.used_percent < 50);
+        let is_level = |alike: &BTreeMap<u64, usize>| {
+            let least = alike.iter().filter(|(node, _)| has_room(node)).map(|(_, load)| load).min();
+            least.is_none_or(|least| alike.values().all(|load| *load <= least + 1))
+        };
+        loads
+            .values()
+            .all(is_level)
+            .then_some(())
+            .ok_or_else(|| format!("the loads are not level: {loads:?}"))
     }
 }
 

@@ -160,9 +160,16 @@ impl Run {
 
     /// Gives a machine its node's own disk back. It boots later.
     pub(super) fn put_own_disk_back(&mut self, id: u64) {
-        let Some(impostor) = self.impostors.remove(&id) else { return };
+        if self.take_own_disk_back(id) {
+            self.world.alarm(self.world.now() + 1, BOOT + id);
+        }
+    }
+
+    /// Ends a machine that has another disk than its node's own, and gives it that back. Returns whether it did.
+    pub(super) fn take_own_disk_back(&mut self, id: u64) -> bool {
+        let Some(impostor) = self.impostors.remove(&id) else { return false };
         if matches!(impostor, Impostor::Wiped(_)) && self.is_member_as_it_is(id) {
-            return; // It was emptied before the bootstrap, and the cluster has its new incarnation.
+            return false; // It was emptied before the bootstrap, and the cluster has its new incarnation.
         }
         if self.world.is_up(id) {
             self.world.crash(id);
@@ -171,7 +178,21 @@ impl Run {
         // Discard the durable ranges of the other disk.
         drop(self.world.take_durable(id));
         self.world.put_back(id, impostor.own());
-        self.world.alarm(self.world.now() + 1, BOOT + id);
+        true
+    }
+
+    /// Cuts the power of a node if it runs, and starts it on an earlier state of its disk.
+    pub(super) fn start_on_older_disk(&mut self, id: u64, older: &DiskImage) -> Verdict {
+        if self.world.is_up(id) {
+            self.world.crash(id);
+            self.cluster.reap_process(id);
+            self.checkers.read_disk(id)?;
+        }
+        self.impostors.insert(id, Impostor::RolledBack(self.world.disk_image(id)));
+        self.world.put_back(id, older);
+        self.count_fault(InjectedFault::RollBackDisk);
+        let end = self.start_process(id, None);
+        ensure(20, end.is_none(), || format!("node {id} does not start on an older disk of its own: {end:?}"))
     }
 
     /// Handles the alarm that wipes an initial member or gives a wiped node its disk back.
@@ -318,7 +339,6 @@ impl Run {
         self.world.crash(id);
         self.cluster.reap_process(id);
         self.checkers.read_disk(id)?;
-        let own = self.world.disk_image(id);
         if self.random.below(2) == 0 {
             let others = self.profile.nodes.clone().into_iter().filter(|other| *other != id);
             for other in others.filter(|other| self.world.is_up(*other)).collect::<Vec<_>>() {
@@ -328,13 +348,7 @@ impl Run {
                 self.boot(other)?;
             }
         }
-        self.world.put_back(id, &older);
-        self.impostors.insert(id, Impostor::RolledBack(own));
-        self.count_fault(InjectedFault::RollBackDisk);
-        let end = self.start_process(id, None);
-        ensure(20, end.is_none(), || {
-            format!("node {id} does not start on an older disk of its own: {end:?}")
-        })?;
+        self.start_on_older_disk(id, &older)?;
         let patience = self.profile.election_timeout * 10 + Duration::from_secs(5);
         let limit = self.world.now() + u64::try_from(patience.as_nanos()).unwrap_or(SECOND);
         let excluded = move |run: &mut Run| {

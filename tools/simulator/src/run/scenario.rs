@@ -12,6 +12,7 @@ mod addresses;
 mod behind;
 mod copies;
 mod core_failures;
+mod healing;
 mod keys;
 mod leases;
 mod logs;

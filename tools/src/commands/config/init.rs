@@ -1,49 +1,95 @@
-//! `tidelog config init`: writes a first configuration. Its comments come from the table of keys.
+//! `tidelog config init`: writes a first configuration, or one for each drive of a host. Its comments come from the table of
+//! keys.
 
+use super::cores;
+use crate::disk_space::nearest;
 use crate::failure::{Exit, Failure};
 use crate::flag;
-use crate::output::OutputArgs;
+use crate::output::{OutputArgs, count};
 use std::io::Write;
-use std::path::PathBuf;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
 use tidelog::Address;
 use tidelog::config::{Config, ConfigError, Origin, keys};
+use tidelog_io::Storage;
 
 pub(super) const EXAMPLES: &str = "Examples:
   tidelog config init single.toml
   tidelog config init db2.toml --id 2 --name orders --nodes db1:7101,db2:7101,db3:7101 --data-dir /var/lib/tidelog
+  tidelog config init . --host db1 --id 11 --nodes 11=db1:7101,21=db2:7101,31=db3:7101 --data-dir /mnt/a/tidelog
 
-Give each node of a new cluster the same --name and --nodes. An existing file is replaced only with --force.";
+Give each node of a new cluster the same --name and --nodes. An existing file is replaced only with --force.
+
+A host runs one node for each drive. With --host, --data-dir lists a directory on each drive, and the command writes the files \
+ID.toml, ID+1.toml and so on. Their ports are 100 apart. --nodes names one node of each host; the others join.
+
+With --host, or at an address beyond loopback, the nodes get an admin port and equal shares of the physical cores, with a shard \
+on each.";
 
 /// The sections that every operator should read. The others tune.
 const SECTIONS: [&str; 4] = ["node", "cluster", "admin", "security"];
 /// The longest line of a comment.
 const COLUMNS: usize = 100;
+/// The port of a host's first node, the distance to the next node's port, and the distance to a node's admin port.
+pub(crate) const FIRST_PORT: u16 = 7101;
+pub(crate) const PORTS_APART: u16 = 100;
+const ADMIN_OFFSET: u16 = 79;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The file to write
-    #[arg(value_name = "FILE", default_value = "node.toml")]
-    file: PathBuf,
-    /// The id of this node. An initial member's id is its position in --nodes
+    /// The file to write. Default: node.toml. With --host, the directory for the files. Default: /etc/tidelog
+    #[arg(value_name = "PATH")]
+    path: Option<PathBuf>,
+    /// The id of this node, or of the host's first node
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
     /// Name of the cluster
     #[arg(long, value_name = "NAME", default_value = "tidelog")]
     name: String,
-    /// Addresses of the initial members
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',', default_value = "127.0.0.1:7101", value_parser = flag::address)]
-    nodes: Vec<Address>,
-    /// Data directory. Default: data/nN
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-    /// Set another key, such as node.shards=4. The flag can be repeated
+    /// The initial members, as ADDRESS or ID=ADDRESS. Without ID, a member's id is its position
+    #[arg(long, value_name = "A,B,C", value_delimiter = ',', default_value = "127.0.0.1:7101", value_parser = member)]
+    nodes: Vec<(Option<u64>, Address)>,
+    /// Data directory, or with --host one for each drive. Default: data/nN
+    #[arg(long, value_name = "DIR", value_delimiter = ',')]
+    data_dir: Vec<PathBuf>,
+    /// The name of this machine. No two replicas of a partition are on one host
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
+    /// The address of the first node. Default: its entry in --nodes, or else the name of --host with port 7101
+    #[arg(long, value_name = "ADDR", value_parser = flag::address)]
+    address: Option<Address>,
+    /// Accept several data directories on one drive, for a trial
+    #[arg(long, requires = "host")]
+    shared_drive: bool,
+    /// Profiles by name or file. If one sets node.shards, as `tidelog tune` may, a node gets at most that many cores
+    #[arg(long, value_name = "A,B", value_delimiter = ',')]
+    profile: Vec<String>,
+    /// Set another key, such as node.shards=4. {id} stands for the node's id. The flag can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Replace an existing file
+    /// Replace existing files
     #[arg(long)]
     force: bool,
     #[command(flatten)]
     output: OutputArgs,
+}
+
+fn member(text: &str) -> Result<(Option<u64>, Address), String> {
+    let Some((id, address)) = text.split_once('=') else { return Ok((None, flag::address(text)?)) };
+    Ok((Some(id.parse().map_err(|_| format!("{id} is not the id of a node"))?), flag::address(address)?))
+}
+
+/// The path without links and `..`, as far as it exists.
+fn resolved(dir: &Path) -> PathBuf {
+    std::path::absolute(dir).unwrap_or(dir.to_owned()).components().fold(PathBuf::new(), |mut path, part| {
+        if part == Component::ParentDir {
+            path.pop();
+        } else {
+            path.push(part);
+        }
+        path.canonicalize().unwrap_or(path)
+    })
 }
 
 /// The positions of a builder's diagnostics are in a text that the user never sees.
@@ -55,41 +101,208 @@ fn of_flags(mut error: ConfigError) -> ConfigError {
     error
 }
 
+impl Args {
+    fn members(&self) -> impl Iterator<Item = (u64, &Address)> {
+        (1..).zip(&self.nodes).map(|(position, (id, address))| (id.unwrap_or(position), address))
+    }
+
+    fn sets(&self, key: &str) -> bool {
+        self.set.iter().any(|set| set.split_once('=').is_some_and(|(name, _)| name == key))
+    }
+
+    /// The address of the first node, if the flags give one.
+    fn first_address(&self) -> Result<Option<Address>, Failure> {
+        let listed = self.members().find(|(id, _)| *id == self.id).map(|(_, address)| address);
+        match (self.address.as_ref().or(listed), &self.host) {
+            (None, Some(host)) => flag::address(&format!("{host}:{FIRST_PORT}")).map(Some).map_err(|_| {
+                Failure::usage(format!("--host {host} is no name that can be dialled: add --address"))
+            }),
+            (address, _) => Ok(address.cloned()),
+        }
+    }
+
+    /// The keys that give the host's node number `at` its ports and its cores.
+    fn layout(
+        &self,
+        first: &Address,
+        at: usize,
+        cores: &[usize],
+    ) -> Result<Vec<(&'static str, String)>, Failure> {
+        let port = |offset: u16| {
+            let port = usize::from(first.port()) + at * usize::from(PORTS_APART) + usize::from(offset);
+            u16::try_from(port)
+                .map_err(|_| Failure::usage(format!("{first} leaves too few ports for the nodes")))
+        };
+        // A name may stand for another address on its own host.
+        let is_local = first.socket().is_some() || first.is_loopback();
+        let local =
+            if is_local { first.clone() } else { SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into() };
+        let mut keys = Vec::new();
+        if !self.sets("node.listen") && !self.sets("node.advertise") {
+            keys.push(("node.listen", local.with_port(port(0)?).to_string()));
+            keys.extend((!is_local).then_some(("node.advertise", first.with_port(port(0)?).to_string())));
+        }
+        if self.host.is_none() && first.is_loopback() {
+            // Such nodes share a machine, and their ports are often next to each other.
+            keys.retain(|_| self.address.is_some());
+            return Ok(keys);
+        }
+        keys.push(("admin.listen", local.with_port(port(ADMIN_OFFSET)?).to_string()));
+        keys.extend(self.host.clone().map(|host| ("node.host", host)));
+        let asked = self.set.iter().find_map(|set| set.strip_prefix("node.shards=")?.parse().ok());
+        let mut tuned = Config::single("");
+        self.profile.iter().try_for_each(|name| tuned.apply_profile(name))?;
+        let is_tuned = !matches!(tuned.origin("node.shards"), Origin::Default | Origin::Derived(_))
+            && tuned.node.shards > 0;
+        let most = if is_tuned { cores.len().min(tuned.node.shards as usize) } else { cores.len() };
+        let cores = cores.get(..asked.unwrap_or(most)).unwrap_or_default();
+        if !cores.is_empty() && !self.sets("node.cores") {
+            keys.push(("node.cores", Vec::from_iter(cores.iter().map(usize::to_string)).join(",")));
+            keys.push(("node.shards", cores.len().to_string()));
+        }
+        keys.retain(|(key, _)| !self.sets(key));
+        Ok(keys)
+    }
+
+    /// The configurations of all nodes.
+    fn configs(&self) -> Result<Vec<Config>, Failure> {
+        let usual = [PathBuf::from(format!("data/n{}", self.id))];
+        let dirs = if self.data_dir.is_empty() { &usual[..] } else { &self.data_dir };
+        if dirs.len() > 1 && self.host.is_none() {
+            return Err(Failure::usage(
+                "several data directories need --host, so that no two replicas are on this machine",
+            ));
+        }
+        if let Some(host) = self.host.as_ref().filter(|host| *host == "none" || host.parse::<u64>().is_ok()) {
+            return Err(Failure::usage(format!(
+                "--host {host}: a host needs a name that is neither a number nor \"none\""
+            )));
+        }
+        if let Some(key) =
+            ["node.id", "node.host", "node.data_dir"].iter().find(|key| self.host.is_some() && self.sets(key))
+        {
+            return Err(Failure::usage(format!(
+                "--set cannot change {key} with --host: use --id, --host and --data-dir"
+            )));
+        }
+        let real = Vec::from_iter(dirs.iter().map(|dir| resolved(dir)));
+        let devices = Vec::from_iter(dirs.iter().map(|dir| Storage::of(dir).device));
+        let drive = |at: usize| match &devices[at] {
+            Some(device) => device.name.clone(),
+            None => {
+                nearest(&dirs[at]).metadata().map_or(String::new(), |it| format!("file system {}", it.dev()))
+            }
+        };
+        for (one, other) in (0..dirs.len()).flat_map(|other| (0..other).map(move |one| (one, other))) {
+            let (first, second) = (dirs[one].display(), dirs[other].display());
+            if real[one].starts_with(&real[other]) || real[other].starts_with(&real[one]) {
+                return Err(Failure::usage(format!(
+                    "{first} and {second} overlap: each node needs its own directory"
+                )));
+            } else if drive(one) == drive(other) && !self.shared_drive {
+                let why =
+                    format!("{first} and {second} are on one drive ({}): mount the drives first", drive(one));
+                return Err(Failure::usage(why + ". For a trial, add --shared-drive"));
+            }
+        }
+        let numa_nodes = devices.iter().map(|device| device.as_ref()?.leaves().first()?.numa_node);
+        let permitted = tidelog_io::cores().map_err(Failure::failed)?;
+        let cores = cores::divide(cores::physical(Path::new("/"), &permitted), &Vec::from_iter(numa_nodes));
+        let (first, mut configs) = (self.first_address()?, Vec::new());
+        for (at, dir) in dirs.iter().enumerate() {
+            let id = self.id.saturating_add(at as u64);
+            let mut builder = Config::builder(&self.name).node(id, dir);
+            for name in &self.profile {
+                // The file's own names begin at its directory.
+                let file = Path::new(name).canonicalize().ok().filter(|_| name.ends_with(".toml"));
+                builder = builder.profile(&file.map_or(name.clone(), |file| file.display().to_string()));
+            }
+            for (id, address) in self.members() {
+                builder = builder.initial_member_at(id, [address.clone()]);
+            }
+            for (key, value) in
+                first.as_ref().map_or(Ok(Vec::new()), |first| self.layout(first, at, &cores[at]))?
+            {
+                builder = builder.set(key, value);
+            }
+            for set in &self.set {
+                let (key, value) = set
+                    .split_once('=')
+                    .ok_or_else(|| Failure::usage(format!("--set {set}: write KEY=VALUE")))?;
+                builder = builder.set(key, value.replace("{id}", &id.to_string()));
+            }
+            configs.push(builder.build().map_err(of_flags)?);
+        }
+        self.check_addresses(&configs).map(|()| configs)
+    }
+
+    /// Refuses ids and addresses that cannot form a cluster.
+    fn check_addresses(&self, configs: &[Config]) -> Result<(), Failure> {
+        for (at, config) in configs.iter().enumerate() {
+            let (own, address) = (config.node.id.get(), config.advertised());
+            let is_other =
+                |(id, listed): &(u64, &Address)| (*id == own) != (Some(*listed) == address.as_ref());
+            if let Some((id, listed)) = self.members().find(is_other).filter(|_| self.host.is_some()) {
+                return Err(Failure::usage(format!(
+                    "--nodes has node {id} at {listed}, and this host would get node {own} at {}. Write each member as ID=ADDRESS, and give each host its own --id, such as 11, 21 and 31",
+                    address.map_or(String::new(), |address| address.to_string())
+                )));
+            }
+            if at > 0 && config.own().is_some() {
+                return Err(Failure::usage(format!(
+                    "--nodes lists node {own}: list only the first node of each host"
+                )));
+            }
+            let shares = |other: &Config| {
+                other.advertised() == address
+                    || other.admin.listen.is_some() && other.admin.listen == config.admin.listen
+            };
+            if configs[..at].iter().any(shares) {
+                return Err(Failure::usage("--set gives several nodes one address: use --address"));
+            }
+        }
+        Ok(())
+    }
+}
+
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
-    let data_dir = args.data_dir.clone().unwrap_or_else(|| format!("data/n{}", args.id).into());
-    let mut builder = Config::builder(&args.name).node(args.id, data_dir);
-    for (id, address) in (1..).zip(&args.nodes) {
-        builder = builder.initial_member_at(id, [address.clone()]);
-    }
-    for set in &args.set {
-        let (key, value) =
-            set.split_once('=').ok_or_else(|| Failure::usage(format!("--set {set}: write KEY=VALUE")))?;
-        builder = builder.set(key, value);
-    }
-    let (config, file) = (builder.build().map_err(of_flags)?, args.file.display().to_string());
-    let opened = std::fs::File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .create_new(!args.force)
-        .open(&args.file);
-    opened.and_then(|mut opened| opened.write_all(commented(&config).as_bytes())).map_err(
-        |error| match error.kind() {
-            std::io::ErrorKind::AlreadyExists => Failure::failed(format!("{file} exists"))
-                .advise("name another file, or replace it with --force"),
-            _ => Failure::failed(format!("cannot write {file}: {error}")),
-        },
-    )?;
-    for warning in &config.warnings {
-        crate::logging::say(&format!("warning: {}: {}", warning.key, warning.problem));
-    }
-    let next = match config.own() {
-        Some(_) => format!("`tidelog init --config {file}` creates its data directory"),
-        None => format!("`tidelog serve --config {file} --join {}` starts it", args.nodes[0]),
+    let configs = args.configs()?;
+    let file = |config: &Config| match args.host {
+        Some(_) => {
+            args.path.as_deref().unwrap_or("/etc/tidelog".as_ref()).join(format!("{}.toml", config.node.id))
+        }
+        None => args.path.clone().unwrap_or("node.toml".into()),
     };
-    let json = serde_json::json!({ "file": file, "node": args.id, "cluster": args.name });
-    args.output
-        .print(&json, format!("wrote {file} for node {} of cluster {:?}. {next}", args.id, args.name))?;
+    if let Some(path) = configs.iter().map(file).find(|path| !args.force && path.symlink_metadata().is_ok()) {
+        return Err(Failure::failed(format!("{} exists", path.display()))
+            .advise("name another file, or replace it with --force"));
+    }
+    for config in &configs {
+        let (path, id) = (file(config), config.node.id);
+        let name = path.display().to_string();
+        let parent = path.parent().filter(|_| args.host.is_some()).map_or(Ok(()), std::fs::create_dir_all);
+        let opened = parent.and_then(|()| std::fs::File::create(&path));
+        let written = opened.and_then(|mut opened| opened.write_all(commented(config).as_bytes()));
+        written.map_err(|error| Failure::failed(format!("cannot write {name}: {error}")))?;
+        let warnings = config.warnings.iter().map(|warning| format!("{}: {}", warning.key, warning.problem));
+        let refusals = tidelog_net::internal::setting_refusals(config).into_iter();
+        for warning in
+            warnings.chain(refusals.map(|refusal| format!("node {id} would not start yet: {refusal}")))
+        {
+            crate::logging::say(&format!("warning: {warning}"));
+        }
+        let join = config.own().map_or(format!(" --join {}", args.nodes[0].1), |_| String::new());
+        let (shards, address) = (config.node.shards, config.advertised());
+        let json = serde_json::json!({
+            "file": name, "node": id, "cluster": args.name, "address": address, "shards": shards,
+            "cores": config.node.cores, "joins": !join.is_empty(),
+        });
+        let with =
+            if shards > 1 { format!(", with {}", count(shards.into(), "shard")) } else { String::new() };
+        let next = format!("`tidelog init --config {name}{join}` creates its data directory");
+        args.output
+            .print(&json, format!("wrote {name} for node {id} of cluster {:?}{with}. {next}", args.name))?;
+    }
     Ok(Exit::Done)
 }
 

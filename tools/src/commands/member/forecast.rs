@@ -1,11 +1,11 @@
 //! `--dry-run` of the commands after which the consistent core moves partitions.
 
-use super::partitions::full_nodes;
 use super::{Members, MembersClient};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer, count};
 use serde::Serialize;
 use tidelog_metadata::{Command, Forecast, PlacementNode};
+use tidelog_net::{Client, Error};
 use tidelog_types::NodeId;
 
 /// The `--dry-run` flag.
@@ -33,24 +33,33 @@ struct ForecastSummary {
     replicas_copied: u64,
 }
 
-/// Prints the partitions that would move after a command. `joins` is a node that would be a member by then.
+/// Asks the consistent core for the state of a cluster. `sites` has its nodes, and whether each is up.
+pub(crate) fn of(client: &Client, sites: impl Iterator<Item = (NodeId, bool)>) -> Result<Forecast, Error> {
+    let core = client.consistent_core();
+    Ok(Forecast {
+        partitions: core.partitions().wait()?,
+        nodes: core.nodes().wait()?,
+        settings: core.settings().wait()?,
+        frozen: !core.is_balancing().wait()?,
+        sites: sites.map(|(node, is_up)| (node, PlacementNode { is_up })).collect(),
+    })
+}
+
+/// Prints the partitions that would move after some commands. The nodes that these admit would be up by then.
 pub(crate) fn show(
     cluster: &MembersClient<'_>,
     output: &OutputArgs,
-    command: Command,
-    joins: Option<u64>,
+    commands: impl IntoIterator<Item = Command>,
 ) -> Result<Exit, Failure> {
-    let (core, statuses) = (cluster.client.consistent_core(), cluster.nodes()?);
-    let is_up = |node: u64| Some(node) == joins || statuses.iter().any(|status| status.node.get() == node);
-    let sites = cluster.members()?.into_iter().chain(joins);
-    let forecast = Forecast {
-        partitions: core.partitions().wait().map_err(Failure::failed)?,
-        nodes: core.nodes().wait().map_err(Failure::failed)?,
-        full: full_nodes(cluster)?.into_iter().map(NodeId).collect(),
-        frozen: !core.is_balancing().wait().map_err(Failure::failed)?,
-        sites: sites.map(|node| (NodeId(node), PlacementNode { is_up: is_up(node) })).collect(),
-    };
-    let moves = forecast.after([command]).map_err(Failure::failed)?;
+    let (commands, statuses) = (Vec::from_iter(commands), cluster.nodes()?);
+    let is_up = |node: NodeId| (node, statuses.iter().any(|status| status.node == node));
+    let admitted = commands.iter().filter_map(|command| match command {
+        Command::Admit { stated, .. } => Some((stated.node, true)),
+        _ => None,
+    });
+    let sites = cluster.members()?.into_iter().map(NodeId).map(is_up).chain(admitted);
+    let forecast = of(&cluster.client, sites).map_err(Failure::failed)?;
+    let moves = forecast.after(commands).map_err(Failure::failed)?;
     let mut sum =
         ForecastSummary { event: "dry_run", partitions_moved: moves.len() as u64, replicas_copied: 0 };
     let mut out = Printer::new();

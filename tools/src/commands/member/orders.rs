@@ -3,27 +3,31 @@
 //! [`Admin`] gives the orders and watches them. This file adds the flags, the dry runs and the advice.
 
 use super::partitions::said;
+use super::target::NodeOrHost;
 use super::{HowArgs, LOOK, MembersClient, forecast, nodes_of};
+use crate::commands::config::{FIRST_PORT, PORTS_APART};
 use crate::failure::{Exit, Failure};
 use crate::flag;
-use crate::output::count;
+use crate::output::{about, count};
 use crate::progress::WaitIndicator;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tidelog::internal::request::{NodeStatus, RequestError};
 use tidelog_bench::clock;
-use tidelog_metadata::{Command, DirectoryStatement, Statement};
-use tidelog_net::Error;
+use tidelog_metadata::{Command, DirectoryStatement, DiskReport, DiskUsage, Site, Statement};
 use tidelog_net::client::Admin;
 use tidelog_net::client::admin::{ChangeProgress, Removal};
-use tidelog_types::{Address, Incarnation, NodeId};
+use tidelog_net::{Error, Target};
+use tidelog_types::{Address, Incarnation, NodeId, PartitionId};
+
+/// The most nodes that `member add --host` looks for.
+const DRIVES_MAX: u16 = 32;
 
 #[derive(clap::Args, Debug)]
-pub(crate) struct AdmitArgs {
-    /// The node, by its id
-    #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
-    node: u64,
-    /// The address at which the node waits, after `tidelog serve --join`
+pub(crate) struct AddArgs {
+    #[command(flatten)]
+    target: NodeOrHost,
+    /// The address at which the node waits. With --host, that of its first node. Default: the host's name with port 7101
     #[arg(long, value_name = "ADDR", value_parser = flag::address)]
     address: Option<Address>,
     #[command(flatten)]
@@ -32,8 +36,14 @@ pub(crate) struct AdmitArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ReplaceArgs {
+    /// The node, by its id
+    #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
+    node: u64,
+    /// The address at which the node waits with its empty data directory
+    #[arg(long, value_name = "ADDR", value_parser = flag::address)]
+    address: Option<Address>,
     #[command(flatten)]
-    pub(super) node: AdmitArgs,
+    how: HowArgs,
     /// Give the old directory up even if it has the only replica of a partition
     #[arg(long)]
     force: bool,
@@ -41,9 +51,8 @@ pub(crate) struct ReplaceArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct RemoveArgs {
-    /// The node, by its id
-    #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
-    node: u64,
+    #[command(flatten)]
+    target: NodeOrHost,
     /// Remove the node even if that leaves partitions with fewer replicas than their logs ask for
     #[arg(long)]
     force: bool,
@@ -69,7 +78,11 @@ impl<'a> OrderWatch<'a> {
         Admin::new(self.cluster.client.clone()).within(self.until.since(clock::now())).reporting(
             move |waiting| {
                 heard(waiting);
-                wait.lock().unwrap_or_else(PoisonError::into_inner).tell(&waiting.why, waiting.left);
+                let mut wait = wait.lock().unwrap_or_else(PoisonError::into_inner);
+                match waiting.left_bytes {
+                    0 => wait.tell(&waiting.why, waiting.left),
+                    bytes => wait.tell(&format!("{} ({})", waiting.why, about(bytes)), Some(bytes)),
+                }
             },
         )
     }
@@ -116,80 +129,165 @@ pub(crate) fn failure(error: Error) -> Failure {
     }
 }
 
-/// Lets a node join the cluster; as a `replacement`, in place of a data directory that it has lost.
-pub(super) fn admit(args: &AdmitArgs, replacement: Option<&ReplaceArgs>) -> Result<Exit, Failure> {
-    let (cluster, node) = (MembersClient::connect(&args.how.cluster)?, args.node);
+/// Returns the address of a node that is to be admitted.
+fn address_of(
+    cluster: &MembersClient<'_>,
+    nodes: &[NodeStatus],
+    node: NodeId,
+    given: Option<&Address>,
+) -> Result<Address, Failure> {
+    let waits = nodes.iter().find(|it| it.node == node && it.cluster.is_empty());
+    let address = given.cloned().or_else(|| waits?.address.parse().ok());
+    address.or_else(|| cluster.client.nodes().get(&node).cloned()).ok_or_else(|| {
+        Failure::failed(format!("node {node} is not known here")).advise("say with --address where it waits")
+    })
+}
+
+/// Asks the nodes at these addresses for their status.
+fn statuses_at(
+    cluster: &MembersClient<'_>,
+    addresses: impl Iterator<Item = Address>,
+) -> Vec<(Address, NodeStatus)> {
+    let addresses = Vec::from_iter(addresses);
+    let Ok(client) = cluster.args.connect_to(addresses.clone()) else { return Vec::new() };
+    let client = client.with_timeout(crate::roll_call::QUICK);
+    let asked = Vec::from_iter(
+        addresses.iter().map(|at| client.status_from(Target::Address(at.clone()), PartitionId::CORE)),
+    );
+    addresses
+        .into_iter()
+        .zip(asked)
+        .filter_map(|(address, answer)| Some((address, answer.wait().ok()?)))
+        .collect()
+}
+
+/// Returns the nodes of a host, which listen at the ports that `config init` gives them.
+fn nodes_at(
+    cluster: &MembersClient<'_>,
+    host: &str,
+    first: Option<&Address>,
+) -> Result<Vec<(NodeId, Address)>, Failure> {
+    let first = first.cloned().map_or_else(|| flag::address(&format!("{host}:{FIRST_PORT}")), Ok);
+    let first =
+        first.map_err(|_| Failure::usage(format!("{host} is no name that can be dialled: add --address")))?;
+    let ports = (0..DRIVES_MAX).map_while(|at| first.port().checked_add(at * PORTS_APART));
+    let mut found = statuses_at(cluster, ports.map(|port| first.with_port(port)));
+    found.retain(|(_, status)| status.host == host);
+    if found.is_empty() {
+        let why = format!(
+            "no node with node.host = \"{host}\" answers at {first}, or at a multiple of {PORTS_APART} above it"
+        );
+        return Err(Failure::failed(why)
+            .advise("start the nodes first, or say with --address where the first one waits"));
+    }
+    Ok(found.into_iter().map(|(address, status)| (status.node, address)).collect())
+}
+
+/// Returns the commands that stand for an admission in a forecast. The new directory only has to differ from the old one. If
+/// the node does not tell its free space, it is taken to have enough.
+fn admission(cluster: &MembersClient<'_>, (node, address): (NodeId, Address), joined: bool) -> [Command; 2] {
+    let status = statuses_at(cluster, [address.clone()].into_iter())
+        .pop()
+        .map(|(_, status)| status)
+        .unwrap_or_default();
+    let (site, free) =
+        (Site { zone: status.zone, host: status.host, shards: status.shards }, status.disk_free_bytes);
+    let statement = Statement { number: 1, address, site, key: None };
+    let stated = DirectoryStatement { node, incarnation: Incarnation(1), joined, statement };
+    let size = free.unwrap_or(u64::MAX).saturating_add(status.disk_log_bytes);
+    let report =
+        DiskReport { usage: DiskUsage::new(size, size, status.disk_needed_bytes), ..DiskReport::default() };
+    [Command::Admit { stated, replaces: None }, Command::ReportDisk { node, report }]
+}
+
+/// Lets nodes join the cluster.
+pub(super) fn add(args: &AddArgs) -> Result<Exit, Failure> {
+    let (cluster, output) = (MembersClient::connect(&args.how.cluster)?, &args.how.output);
+    let watch = OrderWatch::new(&cluster, args.how.timeout);
+    let (known, given) = (watch.nodes()?, args.address.as_ref());
+    let nodes = match (&args.target.host, NodeId(args.target.node.unwrap_or(0))) {
+        (Some(host), _) => nodes_at(&cluster, host, given)?,
+        (None, node) => vec![(node, address_of(&cluster, &known, node, given)?)],
+    };
+    if args.how.dry_run {
+        return forecast::show(
+            &cluster,
+            output,
+            nodes.into_iter().flat_map(|node| admission(&cluster, node, false)),
+        );
+    }
+    for (node, address) in nodes {
+        let progress = watch.admin(|_| {}).add(node, address).wait().map_err(failure)?;
+        said(
+            output,
+            progress.version,
+            &format!("node {node} has joined the cluster, and gets its share of the partitions"),
+        )?;
+    }
+    Ok(Exit::Done)
+}
+
+/// Lets a node join the cluster in place of a data directory that it has lost.
+pub(super) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
+    let (cluster, node) = (MembersClient::connect(&args.how.cluster)?, NodeId(args.node));
     let watch = OrderWatch::new(&cluster, args.how.timeout);
     let nodes = watch.nodes()?;
-    let waits = nodes.iter().find(|it| it.node.get() == node && it.cluster.is_empty());
-    let address = args.address.clone().or_else(|| waits?.address.parse().ok());
-    let address =
-        address.or_else(|| cluster.client.nodes().get(&NodeId(node)).cloned()).ok_or_else(|| {
-            Failure::failed(format!("node {node} is not known here"))
-                .advise("say with --address where it waits")
-        })?;
-    let (replace, serves) =
-        (replacement.is_some(), nodes.iter().any(|it| it.node.get() == node && it.waiting.is_empty()));
-    if replacement.is_some_and(|it| !it.force) && !serves {
-        watch.expect_other_replicas(NodeId(node))?;
+    let address = address_of(&cluster, &nodes, node, args.address.as_ref())?;
+    if !args.force && !nodes.iter().any(|it| it.node == node && it.waiting.is_empty()) {
+        watch.expect_other_replicas(node)?;
     }
     if args.how.dry_run {
-        let held = cluster.client.consistent_core().progress(NodeId(node));
-        if replace && held.wait().map_err(failure)?.holds == 0 {
-            cluster.expect_member(node)?;
+        if cluster.client.consistent_core().progress(node).wait().map_err(failure)?.holds == 0 {
+            cluster.expect_member(args.node)?;
         }
-        // The forecast only needs the directory to differ from the old one.
-        let zone = nodes
-            .iter()
-            .find(|it| it.address == address.to_string())
-            .map(|it| it.zone.clone())
-            .unwrap_or_default();
-        let statement = Statement { number: 1, address, zone, key: None };
-        let stated = DirectoryStatement {
-            node: NodeId(node),
-            incarnation: Incarnation(1),
-            joined: replace,
-            statement,
-        };
-        let command = Command::Admit { stated, replaces: None };
-        return forecast::show(&cluster, &args.how.output, command, Some(node));
+        return forecast::show(&cluster, &args.how.output, admission(&cluster, (node, address), true));
     }
-    let (admin, id) = (watch.admin(|_| {}), NodeId(node));
-    let progress =
-        if replace { admin.replace(id, address) } else { admin.add(id, address) }.wait().map_err(failure)?;
-    drop(admin);
-    let text = match replace {
-        true => format!("node {node} has its {} again", count(progress.holds, "replica")),
-        false => format!("node {node} has joined the cluster, and gets its share of the partitions"),
+    let progress = watch.admin(|_| {}).replace(node, address).wait().map_err(failure)?;
+    let text = match progress.holds {
+        0 => format!("node {node} is a member again, and gets its share of the partitions"),
+        holds => format!("node {node} has its {} again", count(holds, "replica")),
     };
     said(&args.how.output, progress.version, &text)
 }
 
-/// Lets a node leave the cluster.
+/// Lets nodes leave the cluster.
 pub(super) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
-    let (cluster, node, output) = (MembersClient::connect(&args.how.cluster)?, args.node, &args.how.output);
+    let (cluster, output) = (MembersClient::connect(&args.how.cluster)?, &args.how.output);
     let watch = OrderWatch::new(&cluster, args.how.timeout);
     watch.nodes()?;
-    let removal = watch.admin(|_| {}).removal(NodeId(node)).wait().map_err(failure)?;
-    if let Removal::NoMember(version) = removal {
-        return said(
-            output,
-            version,
-            &format!("node {node} is no member of the cluster: nothing is to be done"),
-        );
-    } else if let Some(why) = removal.obstacle(NodeId(node), args.force) {
-        return Err(Failure::failed(why).advise(match removal {
-            Removal::Last => "add a node, or undrain one",
-            _ => "add a node first, or undrain one. With --force, the partitions go on with fewer replicas",
-        }));
-    } else if args.how.dry_run {
+    let mut members = Vec::new();
+    let nodes = args.target.nodes(&cluster.client)?;
+    for &node in &nodes {
+        let removal = watch.admin(|_| {}).together(nodes.clone()).removal(node).wait().map_err(failure)?;
+        if let Removal::NoMember(version) = removal {
+            said(
+                output,
+                version,
+                &format!("node {node} is no member of the cluster: nothing is to be done"),
+            )?;
+        } else if let Some(why) = removal.obstacle(node, args.force) {
+            return Err(Failure::failed(why).advise(match removal {
+                Removal::Last => "add a node, or undrain one",
+                _ => {
+                    "add a node first, or undrain one. With --force, the partitions go on with fewer replicas"
+                }
+            }));
+        } else {
+            members.push(node);
+        }
+    }
+    if args.how.dry_run && !members.is_empty() {
         return forecast::show(
             &cluster,
             output,
-            Command::Remove { node: NodeId(node), force: args.force },
-            None,
+            members.iter().map(|&node| Command::Remove { node, force: args.force }),
         );
     }
-    let version = watch.admin(|_| {}).remove(NodeId(node), args.force).wait().map_err(failure)?;
-    said(output, version, &format!("node {node} has left the cluster: it can be stopped"))
+    for (at, &node) in members.iter().enumerate() {
+        let admin = watch.admin(|_| {}).together(members[at..].to_vec());
+        let version = admin.remove(node, args.force).wait().map_err(failure)?;
+        drop(admin);
+        said(output, version, &format!("node {node} has left the cluster: it can be stopped"))?;
+    }
+    Ok(Exit::Done)
 }

@@ -7,8 +7,8 @@ use super::{
 use crate::commands::log::{self, COPY_TIMEOUT, LogArgs, named};
 use crate::failure::{Exit, Failure};
 use crate::logging;
-use crate::output::{Output, OutputArgs, Printer, count};
-use crate::progress::WaitIndicator;
+use crate::output::{Output, OutputArgs, Printer, about, count};
+use crate::progress::{WaitIndicator, time_left};
 use crate::roll_call::nodes_of;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ const EXPLAIN_EXAMPLES: &str = "Examples:
   tidelog partition explain 0 --cluster 127.0.0.1:7101
   tidelog partition explain --log default --key customer-7 --cluster 127.0.0.1:7101
 
-Says why the partition is on its nodes and not on others: loads, zones, drained nodes, and the order in which the partition
+Says why the partition is on its nodes and not on others: hosts, zones, loads, disks, drained nodes, and the order in which the partition
 prefers the nodes.";
 const MOVE_EXAMPLES: &str = "Example:
   tidelog partition move 0 --from 1 --to 4 --wait --cluster 127.0.0.1:7101
@@ -273,6 +273,14 @@ struct Move {
     /// Nodes that are to get a replica, and whose disks are full.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     waits_for_space: Nodes,
+    /// The size of the partition, as its leader has last reported it.
+    bytes: u64,
+    /// The bytes that its new replica lacks, once the copy has begun.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    left_bytes: Option<u64>,
+    /// The time that those will take at the present rate, if they shrink.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    left_ms: Option<u64>,
 }
 
 impl PlacementLine {
@@ -283,6 +291,9 @@ impl PlacementLine {
             voters: set(&order.to.voters),
             reason: order.reason.to_string(),
             waits_for_space: &set(&order.moved().0) & full,
+            bytes: view.bytes,
+            left_bytes: None,
+            left_ms: None,
         });
         PlacementLine {
             partition: view.partition.get(),
@@ -308,7 +319,11 @@ impl PlacementLine {
                 true => String::new(),
                 false => format!("; waits for space on node {}", names(&moves.waits_for_space)),
             };
-            format!("; moves to {}, because {}{waits}", names(&moves.voters), moves.reason)
+            let time =
+                moves.left_ms.map_or(String::new(), |ms| format!(", about {}", crate::health::age(ms)));
+            let left =
+                moves.left_bytes.map_or(String::new(), |left| format!("; {} to copy{time}", about(left)));
+            format!("; moves to {}, because {}{waits}{left}", names(&moves.voters), moves.reason)
         });
         let state = match (self.state_machine, self.plain.is_empty()) {
             (false, _) => String::new(),
@@ -335,7 +350,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 }
 
 /// Nodes whose disks are full. They get no new replicas.
-pub(super) fn full_nodes(cluster: &MembersClient<'_>) -> Result<Nodes, Failure> {
+fn full_nodes(cluster: &MembersClient<'_>) -> Result<Nodes, Failure> {
     let full = cluster.client.consistent_core().full_nodes().wait().map_err(Failure::failed)?;
     Ok(full.into_iter().map(NodeId::get).collect())
 }
@@ -364,9 +379,13 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     views.retain(|view| only.is_none_or(|only| view.log == only));
     let moving = views.iter().any(|view| view.order.is_some());
     let full = if moving { full_nodes(&cluster)? } else { Nodes::new() };
+    let left = if moving && args.moving { copies_left(&cluster) } else { BTreeMap::new() };
     let mut out = Printer::new();
     for view in views.iter().filter(|view| !args.moving || view.order.is_some()) {
-        let line = PlacementLine::of(view, &logs, &full);
+        let mut line = PlacementLine::of(view, &logs, &full);
+        if let Some((moves, (bytes, time))) = line.moves.as_mut().zip(left.get(&view.partition)) {
+            (moves.left_bytes, moves.left_ms) = (Some(*bytes), time.map(|time| time.as_millis() as u64));
+        }
         match args.output.output {
             Output::Json => out.object(&line)?,
             Output::Text => out.line(line.text())?,
@@ -374,6 +393,25 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     }
     out.flush()?;
     Ok(Exit::Done)
+}
+
+/// Returns the bytes that the learners of each partition lack, and the time that they will take. The leaders are asked twice.
+fn copies_left(cluster: &MembersClient<'_>) -> BTreeMap<PartitionId, (u64, Option<Duration>)> {
+    let sample = || {
+        let replicas = cluster.nodes().into_iter().flatten().flat_map(|node| node.partitions);
+        let lacking = |it: tidelog::PartitionStatus| {
+            let learners = it.followers.iter().filter(|follower| it.learners.contains(&follower.node));
+            Some((it.partition, learners.map(|learner| learner.bytes_behind.unwrap_or(it.bytes)).max()?))
+        };
+        (BTreeMap::from_iter(replicas.filter_map(lacking)), clock::now())
+    };
+    let (before, began) = sample();
+    if !before.is_empty() {
+        std::thread::park_timeout(Duration::from_secs(1));
+    }
+    let (after, now) = sample();
+    let time = |id, left| time_left(*before.get(&id)?, left, now.since(began));
+    after.into_iter().map(|(id, left)| (id, (left, time(id, left)))).collect()
 }
 
 /// Returns the core's current view of a partition.
@@ -415,7 +453,7 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
     if args.plan.dry_run {
         let command =
             CoreCommand::Move { partition: PartitionId(partition), from: NodeId(from), to: NodeId(to) };
-        return forecast::show(&cluster, &args.output, command, None);
+        return forecast::show(&cluster, &args.output, [command]);
     }
     let core = cluster.client.consistent_core();
     let until = clock::now().after(REPORTED_WITHIN);
@@ -490,7 +528,7 @@ fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let partition = args.log.id(&cluster.client, args.partition)?;
     if args.plan.dry_run {
-        return forecast::show(&cluster, &args.output, CoreCommand::Cancel(PartitionId(partition)), None);
+        return forecast::show(&cluster, &args.output, [CoreCommand::Cancel(PartitionId(partition))]);
     }
     let before = view_of(&cluster, partition)?.and_then(|view| view.order);
     let cancelled = cluster.client.consistent_core().cancel_move(PartitionId(partition));
@@ -518,7 +556,7 @@ fn forget_state(args: &PartitionArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let partition = PartitionId(args.log.id(&cluster.client, args.partition)?);
     if args.plan.dry_run {
-        return forecast::show(&cluster, &args.output, CoreCommand::ForgetState(partition), None);
+        return forecast::show(&cluster, &args.output, [CoreCommand::ForgetState(partition)]);
     }
     let map_version =
         cluster.client.consistent_core().forget_state(partition).wait().map_err(Failure::failed)?;
@@ -529,7 +567,7 @@ fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let on = args.switch == Switch::On;
     if args.plan.dry_run {
-        return forecast::show(&cluster, &args.output, CoreCommand::Freeze(!on), None);
+        return forecast::show(&cluster, &args.output, [CoreCommand::Freeze(!on)]);
     }
     let switched = cluster.client.consistent_core().set_balancing(on);
     let map_version = switched.wait().map_err(Failure::failed)?;
@@ -561,6 +599,10 @@ struct Candidate {
     /// Replicas that the node holds, moves included.
     load: usize,
     zone: String,
+    host: String,
+    /// The usage of its disk, once it has reported that.
+    disk_used_percent: Option<u8>,
+    /// Whether it is drained, leaves, or has failed lately.
     drained: bool,
     /// Whether the node's disk is full. It then gets no new replicas.
     disk_full: bool,
@@ -571,11 +613,13 @@ struct Candidate {
 impl Candidate {
     fn text(&self) -> String {
         let zone = if self.zone.is_empty() { String::new() } else { format!(", zone {}", self.zone) };
+        let host = if self.host.is_empty() { String::new() } else { format!(", host {}", self.host) };
+        let used = self.disk_used_percent.map_or(String::new(), |percent| format!(", disk {percent} % used"));
         let drained = if self.drained { ", drained" } else { "" };
         let full = if self.disk_full { ", disk full" } else { "" };
         let load = count(self.load as u64, "replica");
         format!(
-            "  node {}: {}; holds {load}{zone}{drained}{full}; preference {}",
+            "  node {}: {}; holds {load}{zone}{host}{used}{drained}{full}; preference {}",
             self.node, self.replica, self.preference
         )
     }
@@ -614,8 +658,10 @@ fn candidates(
                 _ => "none",
             },
             load: loads.get(&node).copied().unwrap_or(0),
-            zone: marks.map_or(String::new(), |marks| marks.zone.clone()),
-            drained: marks.is_some_and(|marks| marks.drained || marks.leaves),
+            zone: marks.map_or(String::new(), |marks| marks.site.zone.clone()),
+            host: marks.map_or(String::new(), |marks| marks.site.host.clone()),
+            disk_used_percent: marks.and_then(|marks| marks.disk).map(|disk| disk.report.usage.used_percent),
+            drained: marks.is_some_and(|marks| marks.drained || marks.leaves || marks.standing.is_failed),
             disk_full: full.contains(&node.get()),
             preference: at + 1,
         }
@@ -663,7 +709,7 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
                     count(missing as u64, "replica")
                 ))?;
             } else if line.moves.is_none() {
-                out.line("  nothing moves: a partition leaves drained nodes, goes to different zones where there are enough, and moves when loads differ by more than one replica. Nodes whose disks are full get none")?;
+                out.line("  nothing moves: a partition leaves drained and failed nodes and disks above disk-high, goes to different zones where there are enough, and moves when that levels the loads of shards. Its voters are on different hosts, and a node needs room for it")?;
             }
         }
     }
@@ -730,7 +776,7 @@ mod tests {
         let found = candidates(PartitionId(1), &views, &[], &(1..=4).collect(), &Nodes::new());
         let of = |node| found.iter().find(|found| found.node == node).unwrap();
         assert_eq!((of(3).load, of(3).replica, of(4).load, of(4).replica), (1, "voter", 1, "none"));
-        let moves = "partition 1: voters 1,2,3; moves to 1,2,4, because other nodes hold fewer partitions";
+        let moves = "partition 1: voters 1,2,3; moves to 1,2,4, because other shards hold fewer partitions";
         assert_eq!(PlacementLine::of(&views[1], &LogNames::new(), &[1].into()).text(), moves);
         // The target of the move has no disk space.
         assert_eq!(

@@ -11,7 +11,7 @@ use tidelog::ReplicaRole;
 pub(super) const EXAMPLES: &str = "Example:
   tidelog node list --cluster 127.0.0.1:7101
 
-A node is up, drained, leaving, waiting (it does not serve) or down. Exit code 1 only if no node answers.";
+A node is up, drained, leaving, in maintenance, failed (it was away for long, and gets no replicas yet), waiting (it does not serve) or down. Exit code 1 only if no node answers.";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
@@ -34,6 +34,7 @@ struct Row<'a> {
 #[derive(Serialize)]
 struct NodeDetails<'a> {
     zone: &'a str,
+    host: &'a str,
     version: &'a str,
     uptime_ms: u64,
     shards: u32,
@@ -41,6 +42,7 @@ struct NodeDetails<'a> {
     leads: usize,
     disk_log_bytes: u64,
     disk_free_bytes: Option<u64>,
+    disk_used_percent: Option<u8>,
 }
 
 fn row(NodeLine { reachable, status, .. }: &NodeLine) -> Row<'_> {
@@ -48,7 +50,9 @@ fn row(NodeLine { reachable, status, .. }: &NodeLine) -> Row<'_> {
         (!reachable, "down"),
         (!status.waiting.is_empty(), "waiting"),
         (status.reports.iter().any(|report| report.leaves), "leaving"),
+        (status.has_failed, "failed"),
         (status.drained, "drained"),
+        (status.in_maintenance, "maintenance"),
     ];
     Row {
         node: Some(status.node.get()).filter(|node| *node > 0),
@@ -56,6 +60,7 @@ fn row(NodeLine { reachable, status, .. }: &NodeLine) -> Row<'_> {
         state: states.into_iter().find(|(holds, _)| *holds).map_or("up", |(_, state)| state),
         answer: reachable.then(|| NodeDetails {
             zone: &status.zone,
+            host: &status.host,
             version: &status.version,
             uptime_ms: status.uptime_ms,
             shards: status.shards,
@@ -63,27 +68,28 @@ fn row(NodeLine { reachable, status, .. }: &NodeLine) -> Row<'_> {
             leads: status.partitions.iter().filter(|replica| replica.role == ReplicaRole::Leader).count(),
             disk_log_bytes: status.disk_log_bytes,
             disk_free_bytes: status.disk_free_bytes,
+            disk_used_percent: status.disk_used_percent,
         }),
     }
 }
 
 /// Prints the table of the nodes.
 pub(crate) fn print(out: &mut Printer, lines: &[NodeLine]) -> std::io::Result<()> {
-    let head =
-        ["node", "address", "state", "zone", "version", "up", "shards", "replicas", "leads", "WAL", "free"];
+    let head = [
+        "node", "address", "state", "host", "zone", "version", "up", "shards", "replicas", "leads", "WAL",
+        "free", "used",
+    ];
     let mut rows = Vec::from_iter(lines.iter().map(row));
     rows.sort_by_key(|row| row.node);
     let cells = |Row { node, address, state, answer }| {
         let mut cells =
             vec![node.map_or("?".into(), |node| node.to_string()), address.to_owned(), state.to_owned()];
         cells.extend(answer.into_iter().flat_map(|it: NodeDetails<'_>| {
-            let (zone, free) = (
-                if it.zone.is_empty() { "-" } else { it.zone },
-                it.disk_free_bytes.map_or("-".into(), about),
-            );
+            let [host, zone] = [it.host, it.zone].map(|name| if name.is_empty() { "-" } else { name });
             let [shards, replicas, leads] =
                 [it.shards as usize, it.replicas, it.leads].map(|count| count.to_string());
             [
+                host.into(),
                 zone.into(),
                 it.version.into(),
                 age(it.uptime_ms),
@@ -91,7 +97,8 @@ pub(crate) fn print(out: &mut Printer, lines: &[NodeLine]) -> std::io::Result<()
                 replicas,
                 leads,
                 about(it.disk_log_bytes),
-                free,
+                it.disk_free_bytes.map_or("-".into(), about),
+                it.disk_used_percent.map_or("-".into(), |percent| format!("{percent}%")),
             ]
         }));
         cells

@@ -300,6 +300,11 @@ fn the_planner_follows_the_number_of_replicas_of_each_log() {
     let spec = LogSpec { partitions: 6, replicas: Some(1), ..LogSpec::default() };
     let log = cluster.order(Command::create_log(LogId(1), "a", spec)).unwrap();
     cluster.report_attained(log.partitions.iter());
+    for node in (1..=3).map(NodeId) {
+        let usage = crate::DiskUsage::new(1 << 40, 1 << 40, 0);
+        cluster
+            .apply(Command::ReportDisk { node, report: crate::DiskReport { usage, ..Default::default() } });
+    }
     assert_eq!(cluster.settle(), []);
     for (replicas, reason) in [(3, Reason::Missing), (1, Reason::Surplus)] {
         cluster

@@ -52,7 +52,8 @@ fn votes(s: &Scenario, node: u64) -> usize {
 /// Regression: the nodes kept the address that sorted higher, and sent clients there.
 #[test]
 fn clients_follow_a_node_to_an_address_that_sorts_lower() {
-    scenario_with(named_and(two_shards), |s| {
+    let shape = |profile: &mut Profile| (profile.shards, profile.partitions) = (vec![2; 4], 2);
+    scenario_with(named_and(shape), |s| {
         // The names are node4-9 and then node4-10.
         (0..9).for_each(|_| rename(s, 4));
         join(s, 4);

@@ -39,7 +39,8 @@ fn clients_write_to_the_core_by_its_commands_only() {
                 assert!(is_invalid, "{request:?}: {refused:?}");
             }
         }
-        assert_eq!(s.wait(client.core().nodes()), Ok(Vec::new()), "no node has a mark");
+        let nodes = s.wait(client.core().nodes()).unwrap();
+        assert!(nodes.iter().all(|node| !node.drained && !node.leaves), "no node has a mark: {nodes:?}");
     });
 }
 

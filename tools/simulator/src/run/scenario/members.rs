@@ -416,29 +416,3 @@ fn two_hundred_small_partitions_have_all_their_copies_again_within_three_seconds
         assert!(s.partitions().into_iter().all(|partition| s.voters(partition) == [1, 2, 3]));
     });
 }
-
-/// Large partitions that are copied together share one rate, and none of them might ever catch up.
-#[test]
-fn a_leader_copies_only_two_large_partitions_to_a_node_at_a_time() {
-    scenario_with(of_partitions(4), |s| {
-        let (client, record, all) = (s.client(), "x".repeat(64 << 10), || (0..4).map(PartitionId));
-        for partition in all() {
-            s.make_leader(1, partition);
-            (0..20).for_each(|_| {
-                drop(s.wait(client.append_with(partition, AppendOptions::new(), &record)).unwrap())
-            });
-        }
-        empty(s, 3);
-        order_replacement(s, 3);
-        let mut most = 0;
-        s.until(PATIENCE, "all partitions are copied", || {
-            let run = s.run.borrow();
-            let led = || all().filter_map(|partition| run.cluster.replica(1, partition));
-            let begun = || led().filter(|it| it.configuration().joined_node(NodeId(3)).is_some());
-            let lags = |peer: tidelog_consensus::Peer| peer.node.0 == 3 && peer.matched < Index(10);
-            most = most.max(begun().filter(|it| it.followers().any(lags)).count());
-            begun().filter(|it| it.configuration().voters().len() == 3).count() == 4
-        });
-        assert_eq!(most, 2);
-    });
-}

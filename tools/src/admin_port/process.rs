@@ -1,0 +1,30 @@
+//! What the node's process takes of its host. A figure that the system does not give is missing.
+
+use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
+use nix::sys::time::TimeValLike;
+use std::path::Path;
+
+#[derive(Debug, Default)]
+pub(super) struct ProcessUsage {
+    pub(super) cpu_seconds: Option<f64>,
+    pub(super) resident_bytes: Option<f64>,
+    pub(super) descriptors: Option<f64>,
+    pub(super) descriptors_max: Option<f64>,
+    /// Bytes of the data directory's file system.
+    pub(super) disk_bytes: Option<f64>,
+}
+
+impl ProcessUsage {
+    pub(super) fn read(data_dir: &Path) -> ProcessUsage {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
+        let usage = getrusage(UsageWho::RUSAGE_SELF).ok();
+        ProcessUsage {
+            cpu_seconds: usage.map(|it| (it.user_time() + it.system_time()).num_microseconds() as f64 / 1e6),
+            resident_bytes: resident.and_then(|kib| kib.trim().parse().ok()).map(|kib: f64| kib * 1024.0),
+            descriptors: std::fs::read_dir("/proc/self/fd").ok().map(|open| open.count() as f64),
+            descriptors_max: getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(now, _)| now as f64),
+            disk_bytes: tidelog_io::space(data_dir).ok().map(|space| space.total_bytes as f64),
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! The nodes that a command concerns: one node, or all nodes of a host.
+
+use crate::failure::Failure;
+use std::collections::BTreeSet;
+use tidelog_net::Client;
+use tidelog_types::NodeId;
+
+/// A node, or a host.
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct NodeOrHost {
+    /// The node, by its id
+    #[arg(value_name = "NODE", required_unless_present = "host", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) node: Option<u64>,
+    /// All nodes that have this node.host
+    #[arg(long, value_name = "NAME", conflicts_with = "node")]
+    pub(crate) host: Option<String>,
+}
+
+impl NodeOrHost {
+    /// Returns the nodes in ascending order. There is at least one. The consistent core knows the hosts of nodes that are down.
+    pub(crate) fn nodes(&self, client: &Client) -> Result<Vec<NodeId>, Failure> {
+        match &self.host {
+            Some(host) => nodes_on(client, host),
+            None => Ok(Vec::from_iter(self.node.map(NodeId))),
+        }
+    }
+}
+
+/// Returns the members of the cluster that are on a host, in ascending order. There is at least one.
+fn nodes_on(client: &Client, host: &str) -> Result<Vec<NodeId>, Failure> {
+    let mut nodes = client.consistent_core().nodes().wait().map_err(Failure::failed)?;
+    nodes.retain(|it| !it.site.host.is_empty());
+    let found = Vec::from_iter(nodes.iter().filter(|it| it.site.host == host).map(|it| it.node));
+    if found.is_empty() {
+        let hosts =
+            Vec::from_iter(BTreeSet::from_iter(nodes.iter().map(|it| it.site.host.as_str()))).join(", ");
+        let advice = if hosts.is_empty() {
+            "no node has set node.host".into()
+        } else {
+            format!("the hosts are {hosts}")
+        };
+        return Err(Failure::failed(format!("no node of the cluster is on the host {host}")).advise(advice));
+    }
+    Ok(found)
+}

@@ -1,0 +1,46 @@
+//! `tidelog node maintain`: announces that nodes will be away, so that the cluster does not heal them.
+
+use crate::commands::ClusterArgs;
+use crate::commands::member::target::NodeOrHost;
+use crate::failure::{Exit, Failure};
+use crate::flag;
+use crate::output::OutputArgs;
+use std::time::Duration;
+use tidelog::config::unit::duration_text;
+
+pub(super) const EXAMPLES: &str = "Examples:
+  tidelog node maintain 2 --for 2h --cluster 127.0.0.1:7101
+  tidelog node maintain 2 --for 0s --cluster 127.0.0.1:7101
+
+The replicas of the node, or of all nodes of --host, stay while it is away. If it is still away after that time, they move a third \
+of heal-after later (`tidelog cluster set`). --for 0s ends a maintenance. The node goes on serving: `tidelog cluster health \
+--can-stop` says whether it may be stopped.";
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    target: NodeOrHost,
+    /// The duration of the maintenance
+    #[arg(long = "for", value_name = "D", value_parser = flag::duration)]
+    time: Duration,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
+    let client = args.cluster.connect()?;
+    let nodes = args.target.nodes(&client)?;
+    let map_version =
+        client.consistent_core().maintain(nodes.clone(), args.time).wait().map_err(Failure::failed)?;
+    let named = crate::health::nodes_text(&nodes.iter().copied().collect());
+    let text = match args.time {
+        Duration::ZERO => format!("the maintenance of {named} has ended"),
+        time => format!("{named} may be away for {}: no replica moves for that", duration_text(time)),
+    };
+    let json =
+        serde_json::json!({ "nodes": nodes, "for_ms": args.time.as_millis(), "map_version": map_version });
+    args.output.print(&json, text)?;
+    Ok(Exit::Done)
+}

@@ -1,0 +1,50 @@
+//! `tidelog config init` for a host with several drives.
+
+use crate::command::{ProgramOutput, tidelog};
+use std::path::Path;
+use tidelog::config::Config;
+
+/// `DIR` in the flags stands for the directory, which also takes the files.
+fn config_init(dir: &Path, flags: &str) -> ProgramOutput {
+    let line = format!("config init DIR --id 11 --nodes 11=127.0.0.1:7101 {flags}");
+    tidelog(&Vec::from_iter(line.replace("DIR", dir.to_str().unwrap()).split(' ')))
+}
+
+#[test]
+fn each_drive_gets_a_node_with_its_own_ports_and_at_most_the_tuned_shards() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("tuned.toml"), "[node]\nshards = 1\n").unwrap();
+    config_init(dir.path(), "--host db1 --data-dir DIR/a,DIR/b --shared-drive --profile DIR/tuned.toml")
+        .succeeded();
+    for (id, drive, port) in [(11, "a", 7101), (12, "b", 7201)] {
+        let config = Config::load(dir.path().join(format!("{id}.toml"))).unwrap();
+        assert_eq!((&*config.node.host, config.node.shards), ("db1", 1));
+        assert_eq!(
+            (config.advertised().unwrap().port(), config.admin.listen.unwrap().port()),
+            (port, port + 79)
+        );
+        assert_eq!(config.node.data_dir, dir.path().join(drive));
+    }
+}
+
+#[test]
+fn a_wrong_layout_is_refused_before_anything_is_written() {
+    let dir = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(".", dir.path().join("link")).unwrap();
+    for (flags, why) in [
+        ("--data-dir DIR/a,DIR/b", "need --host"),
+        ("--host db1 --data-dir DIR/a,DIR/b", "on one drive"),
+        ("--host db1 --data-dir DIR/a,DIR/link/a --shared-drive", "overlap"),
+        ("--host db1 --data-dir DIR/a,DIR/b/../a --shared-drive", "overlap"),
+        ("--host none --data-dir DIR/a", "needs a name"),
+        ("--host 7 --data-dir DIR/a", "needs a name"),
+        (
+            "--host db1 --data-dir DIR/a,DIR/b --shared-drive --set node.data_dir=DIR/c",
+            "cannot change node.data_dir",
+        ),
+        ("--host db1 --data-dir DIR/a --set node.host=db{id}", "cannot change node.host"),
+    ] {
+        config_init(dir.path(), flags).refused(2, &[why]);
+        assert_eq!(dir.path().read_dir().unwrap().count(), 1, "{flags}");
+    }
+}
