@@ -30,6 +30,14 @@ pub enum BenchError {
         /// The defect.
         why: String,
     },
+    /// A run cannot be added to those of other generators.
+    #[error("cannot merge {name}: {why}")]
+    Merge {
+        /// The name of the run.
+        name: String,
+        /// The reason, and what to do.
+        why: String,
+    },
     /// The directory has too little space for the run.
     #[error("{} has {} MiB free, and the run needs {} MiB", .dir.display(), .free_bytes >> 20, .needed_bytes.div_ceil(1 << 20))]
     Space {

@@ -91,7 +91,7 @@ fn micros(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     rounded(histogram.value_at_quantile(quantile) as f64 / 1e3, 1)
 }
 
-fn histogram() -> Histogram<u64> {
+pub(crate) fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, NANOS_MAX, DIGITS).expect("the bounds are constant and valid")
 }
 
@@ -145,6 +145,21 @@ impl Latencies {
     pub fn append(&mut self, later: Latencies) {
         self.absorb(&later);
         self.done.extend(later.done);
+    }
+
+    /// Adds the latencies of a span that ran at the same time, interval by interval.
+    pub fn merge(&mut self, beside: &Latencies) {
+        self.absorb(beside);
+        for (own, other) in self.done.iter_mut().zip(&beside.done) {
+            own.histogram.add(&other.histogram).expect("all histograms have the same bounds");
+        }
+    }
+
+    /// Adds a finished interval of one second, which began at `began_wall` since 1970.
+    pub(crate) fn push_second(&mut self, began_wall: Duration, histogram: Histogram<u64>) {
+        let began = self.done.last().map_or(Moment::default(), |last| last.ended);
+        self.total.add(&histogram).expect("all histograms have the same bounds");
+        self.done.push(Interval { began, began_wall, ended: began.after(Duration::from_secs(1)), histogram });
     }
 
     fn intervals(&self) -> impl Iterator<Item = &Interval> {

@@ -1,4 +1,4 @@
-//! The load generator: a closed or an open loop on one thread.
+//! The load generator: a closed or an open loop on one thread. A run with several workers has one for each.
 //!
 //! - **Guarantees.** In an open loop, a slow answer does not delay later records. Latency counts from the time at which
 //!   a record was due, not from the time at which there was room to send it (no coordinated omission, B7). Records that
@@ -12,6 +12,7 @@ use crate::clock::{self, Moment};
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::payload::{Payloads, Stamp};
+use crate::seconds::{Fate, Seconds};
 use crate::unacknowledged::Errors;
 use crate::usage::{Meter, Usage};
 use bytes::Bytes;
@@ -100,6 +101,18 @@ impl Pace {
         Pace::Open { per_second, spacing: Spacing::Poisson, in_flight_max: 1 << 16 }
     }
 
+    /// Returns the part of this load that falls to `worker` of `workers`.
+    pub(crate) fn share(self, worker: u32, workers: u32) -> Pace {
+        match self {
+            Pace::Closed { writers } => {
+                Pace::Closed { writers: writers / workers + u32::from(worker < writers % workers) }
+            }
+            Pace::Open { per_second, spacing, in_flight_max } => {
+                Pace::Open { per_second: per_second / f64::from(workers), spacing, in_flight_max }
+            }
+        }
+    }
+
     /// Most records in flight.
     pub fn in_flight_max(&self) -> u32 {
         match self {
@@ -127,6 +140,10 @@ pub struct Measurements {
     pub usage: Usage,
     /// Durable batches, if the target counts them.
     pub batches: Option<u64>,
+    /// The records by the second in which they were due, if the caller has set this.
+    pub seconds: Option<Seconds>,
+    /// The largest share of the time, from 0 to 1, in which the thread of a worker was busy.
+    pub busiest_worker: f64,
 }
 
 impl Measurements {
@@ -140,18 +157,47 @@ impl Measurements {
             latencies: Latencies::new(run),
             usage: Usage::default(),
             batches: None,
+            seconds: None,
+            busiest_worker: 0.0,
         }
     }
 
     /// Adds the measurements of a later span.
     pub fn append(&mut self, later: Measurements) {
-        self.acked += later.acked;
-        self.due += later.due;
-        self.late += later.late;
-        self.errors.add(&later.errors);
+        self.add_counts(&later);
         self.latencies.append(later.latencies);
         self.usage.add(&later.usage);
         self.batches = later.batches.map(|batches| batches + self.batches.unwrap_or(0));
+        self.seconds = later.seconds;
+    }
+
+    /// Adds the measurements that another worker of this process has made at the same time.
+    pub(crate) fn merge(&mut self, beside: Measurements) {
+        self.add_counts(&beside);
+        self.latencies.merge(&beside.latencies);
+        self.usage.thread_cpu += beside.usage.thread_cpu;
+        if let (Some(own), Some(other)) = (&mut self.seconds, beside.seconds) {
+            own.merge(other);
+        }
+    }
+
+    fn add_counts(&mut self, other: &Measurements) {
+        self.acked += other.acked;
+        self.due += other.due;
+        self.late += other.late;
+        self.errors.add(&other.errors);
+        self.busiest_worker = self.busiest_worker.max(other.busiest_worker);
+    }
+
+    /// Records the fate and the latency of a record of the span that began at `start`.
+    #[inline]
+    fn record(&mut self, fate: Fate, start: Moment, due: Moment, now: Moment) {
+        if fate.has_latency() {
+            self.latencies.record(now, now.nanos_since(due), 1);
+        }
+        if let Some(seconds) = &mut self.seconds {
+            seconds.record(due.since(start).as_secs(), fate, now.nanos_since(due));
+        }
     }
 }
 
@@ -172,6 +218,8 @@ pub struct LoadDriver {
     slots: Vec<RecordSlot>,
     free: Vec<u32>,
     round: u32,
+    /// Tells the schedules of drivers apart that run at the same time.
+    seed: u64,
     done: Vec<RecordResult>,
     drain_max: Duration,
 }
@@ -223,9 +271,16 @@ impl LoadDriver {
             slots: vec![RecordSlot::default(); in_flight as usize],
             free: (0..in_flight).rev().collect(),
             round: 0,
+            seed: 0,
             done: Vec::new(),
             drain_max: DRAIN_MAX,
         })
+    }
+
+    /// Gives the driver a schedule that differs from those of other seeds.
+    #[must_use]
+    pub(crate) fn seeded(self, seed: u64) -> LoadDriver {
+        LoadDriver { seed, ..self }
     }
 
     /// Runs one span: the load runs unmeasured for `warm` and measured for `measure`, and then the records in flight
@@ -246,7 +301,7 @@ impl LoadDriver {
         let mut arrivals = match self.pace {
             Pace::Closed { .. } => None,
             Pace::Open { per_second, spacing, .. } => {
-                Some(Arrivals::new(began, per_second, spacing, u64::from(self.round)))
+                Some(Arrivals::new(began, per_second, spacing, self.seed ^ u64::from(self.round)))
             }
         };
         let warm_end = began.after(warm);
@@ -390,18 +445,22 @@ impl LoadDriver {
                 counts
             }
         };
-        match done.outcome {
+        let (fate, errors) = match done.outcome {
             Outcome::Acked => {
                 measured.acked += u64::from(ended_within);
                 measured.late += u64::from(counts && !ended_within);
                 if counts {
-                    measured.latencies.record(now, now.nanos_since(due), 1);
+                    measured.record(if ended_within { Fate::Acked } else { Fate::Late }, start, due, now);
                 }
                 return false;
             }
-            Outcome::Busy => measured.errors.busy += u64::from(counts),
-            Outcome::Refused => measured.errors.refused += u64::from(counts),
-            Outcome::Unknown => measured.errors.unknown += u64::from(counts),
+            Outcome::Busy => (Fate::Busy, &mut measured.errors.busy),
+            Outcome::Refused => (Fate::Refused, &mut measured.errors.refused),
+            Outcome::Unknown => (Fate::Unknown, &mut measured.errors.unknown),
+        };
+        if counts {
+            *errors += 1;
+            measured.record(fate, start, due, now);
         }
         true
     }
@@ -420,7 +479,7 @@ impl LoadDriver {
             if due >= start {
                 measured.due += 1;
                 measured.errors.unsent += 1;
-                measured.latencies.record(now, now.nanos_since(due), 1);
+                measured.record(Fate::Unsent, start, due, now);
             }
         }
     }
@@ -434,7 +493,7 @@ impl LoadDriver {
                 if !open || (start..end).contains(&slot.due) {
                     measured.due += u64::from(open);
                     measured.errors.unanswered += 1;
-                    measured.latencies.record(now, now.nanos_since(slot.due), 1);
+                    measured.record(Fate::Unanswered, start, slot.due, now);
                 }
             }
         }

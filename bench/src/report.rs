@@ -20,6 +20,7 @@ use crate::device::DeviceReport;
 use crate::host::Host;
 use crate::latency::{LatencySummary, Percentile, Point};
 use crate::load::Measurements;
+use crate::merge::Generator;
 use crate::slow::SlowBatches;
 use crate::unacknowledged::Errors;
 use crate::usage::ratio;
@@ -59,7 +60,7 @@ pub struct Report {
     pub error_kinds: Errors,
     /// Processor time per record of this process, including the load generator, and of the named servers.
     pub cpu_us_per_record: f64,
-    /// The processor time per record of the load generator's own thread.
+    /// The processor time per record of the load generator's own threads.
     pub cpu_load_us_per_record: f64,
     /// The processor time per record of the server processes.
     pub cpu_servers_us_per_record: f64,
@@ -84,6 +85,12 @@ pub struct Report {
     pub slow_batches: SlowBatches,
     /// Cores that other processes kept busy meanwhile. Above about half a core, measure again.
     pub other_cores: f64,
+    /// The share of the time in which the load generator's busiest thread ran, in a run of appends.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub busiest_worker_percent: Option<f64>,
+    /// The data for a [merge](crate::merge) with other generators, if the run had a time to start at.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub generator: Option<Generator>,
     /// The figures of the raw device, measured in the same directory and alternating with the load.
     pub device: Option<DeviceReport>,
     /// The configuration profiles of the subject.
@@ -125,7 +132,8 @@ pub(crate) fn rounded(value: f64, digits: i32) -> f64 {
 impl Report {
     /// Builds the report of the measurements of all rounds. The caller adds the rounds, the host and the settings.
     pub fn new(workload: Workload, name: String, shape: Shape, measured: &Measurements) -> Report {
-        let Measurements { acked, due, late, errors, ref latencies, usage, batches } = *measured;
+        let Measurements { acked, due, late, errors, ref latencies, usage, batches, busiest_worker, .. } =
+            *measured;
         let open = shape.offered_per_s.is_some();
         let seconds = usage.elapsed.as_secs_f64();
         let records = acked as f64;
@@ -160,6 +168,8 @@ impl Report {
             batches,
             records_per_batch: batches.map(|b| rounded(ratio(records, b as f64), 1)),
             other_cores: rounded(usage.other_cores(), 2),
+            busiest_worker_percent: (busiest_worker > 0.0)
+                .then(|| (100.0 * busiest_worker).min(100.0).round()),
             build: Build::this(),
             percentiles: latencies.percentiles(),
             timeline: latencies.timeline(),
@@ -227,6 +237,14 @@ impl Report {
         let lacking = due.saturating_sub(self.records);
         let missed = if lacking > IN_FLIGHT_AT_THE_END { lacking.max(self.errors) } else { self.errors };
         ratio(missed as f64, due as f64)
+    }
+
+    /// Returns a message if the load generator, and not the subject, may have set the figures.
+    pub fn saturation(&self) -> Option<String> {
+        const BUSY_PERCENT_MAX: f64 = 90.0;
+        self.busiest_worker_percent.filter(|percent| *percent > BUSY_PERCENT_MAX).map(|percent| {
+            format!("a worker of the load generator was busy {percent} % of the time: add --workers, or generators")
+        })
     }
 
     /// Returns a message if an open loop [missed](Report::missed) more than 1 % of its records. The rate of a

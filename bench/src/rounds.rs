@@ -8,10 +8,12 @@ use crate::device::Device;
 use crate::error::BenchError;
 use crate::host::Host;
 use crate::load::{LoadDriver, Measurements, Pace, Target};
+use crate::merge::Generator;
 use crate::progress::{Progress, Silent};
 use crate::report::{Mark, Report, Round, Shape, Workload, number, rounded};
 use crate::results::write_whole;
 use crate::reuse::ReuseWatch;
+use crate::seconds::{SECONDS_MAX, Seconds};
 use crate::site::{Site, SystemUnderTest, shards};
 use crate::slow::{SlowBatches, SlowProbe};
 use crate::usage::Meter;
@@ -27,6 +29,8 @@ pub const ROUNDS_MAX: u32 = 1000;
 const LONGER_MAX: u32 = 6;
 /// The time between two looks at the segments, while a run waits for their reuse.
 const SETTLE_STEP: Duration = Duration::from_millis(100);
+/// The longest wait for the time to start at.
+const WAIT_MAX: Duration = Duration::from_secs(3600);
 /// Cores of other processes above which a report warns.
 pub(crate) const OTHER_CORES_MAX: f64 = 0.45;
 
@@ -48,6 +52,9 @@ pub struct Run<'a> {
     pub until_roll: bool,
     /// Whether the raw device is measured before each round. That takes about half as long as the round.
     pub device: bool,
+    /// The start of the measured time on the wall clock, since 1970. Such a run is one round of appends on a running
+    /// cluster, and can be [merged](crate::merge) with those of other generators.
+    pub start_at: Option<Duration>,
     /// Where to write the latencies as an HdrHistogram log.
     pub latency_log: Option<&'a Path>,
     /// The receiver of progress.
@@ -60,6 +67,8 @@ pub(crate) struct Span {
     pub(crate) measure: Duration,
     pub(crate) meter: Meter,
     pub(crate) measured: Measurements,
+    /// Whether the nodes are in other processes.
+    pub(crate) is_remote: bool,
     figures: BTreeMap<String, f64>,
     marks: Vec<(Moment, String)>,
 }
@@ -114,6 +123,7 @@ impl<'a> Run<'a> {
             rounds: 1,
             until_roll: false,
             device: false,
+            start_at: None,
             latency_log: None,
             progress: &Silent,
         }
@@ -130,6 +140,19 @@ impl<'a> Run<'a> {
         }
         if !(1..=ROUNDS_MAX).contains(&self.rounds) {
             return wrong("a run has 1 to 1000 rounds");
+        }
+        if let Some(at) = self.start_at {
+            if !matches!(self.site, Site::Cluster { .. }) || self.rounds > 1 {
+                return wrong("a run with a time to start at has one round, on a running cluster");
+            }
+            if self.seconds.fract() != 0.0 || self.seconds > SECONDS_MAX as f64 {
+                return wrong("a run with a time to start at measures 1 to 3600 whole seconds");
+            }
+            if at.checked_sub(clock::wall()).is_none_or(|wait| wait > WAIT_MAX) {
+                return wrong(
+                    "the time to start at must be within the next hour: check this host's clock too",
+                );
+            }
         }
         Ok(())
     }
@@ -173,7 +196,9 @@ impl<'a> Run<'a> {
             );
         }
         let misses_roll = lacks_roll(&all);
+        let generator = self.start_at.zip(subject).map(|(at, subject)| Generator::of(at, subject, &mut all));
         let mut report = Report {
+            generator: generator.transpose()?,
             device: device.map(|device| device.report()),
             profile: self.site.config().map(|config| config.profile.join(", ")).unwrap_or_default(),
             settings: self.site.settings(),
@@ -235,9 +260,17 @@ impl<'a> Run<'a> {
             measure: whole / self.rounds,
             meter: meter.counting(subject.and_then(|subject| subject.engine.clone())),
             measured: Measurements::new(whole),
+            is_remote: subject.is_some_and(|subject| subject.engine.is_none()),
             figures: BTreeMap::new(),
             marks: Vec::new(),
         };
+        if let Some(at) = self.start_at {
+            self.progress
+                .say(&format!("the measurement begins in {} s", at.saturating_sub(clock::wall()).as_secs()));
+            clock::pause(at.saturating_sub(clock::wall() + span.warm));
+            span.warm = at.saturating_sub(clock::wall());
+            span.measured.seconds = Some(Seconds::default());
+        }
         let result = round(&mut span);
         if let Some(config) = self.site.config()
             && (result.is_err() || span.measured.errors.total() > 0)
@@ -284,5 +317,6 @@ fn notes(report: &Report, misses_roll: bool, lacks_reuse: bool) -> Vec<String> {
             "the measured records fill less than one segment, so a segment roll may be missing from the figures",
         ),
     ];
-    notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned()).collect()
+    let notes = notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
+    notes.chain(report.saturation()).chain(report.generator.as_ref().and_then(Generator::defect)).collect()
 }

@@ -236,7 +236,7 @@ pub(crate) struct SystemUnderTest {
     /// The replicas of each partition, or `None` for a node in this process.
     pub(crate) replicas: Option<u32>,
     servers: Vec<u32>,
-    client: Option<Client>,
+    pub(crate) client: Option<Client>,
     pub(crate) engine: Option<Engine>,
     pub(crate) processes: Option<Box<dyn Processes>>,
     _workplace: Option<WorkDir>,

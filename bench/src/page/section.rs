@@ -7,6 +7,7 @@ use super::{distinct, grouped, table};
 use crate::plot::{Colour, Unit};
 use crate::report::{Report, Workload};
 use crate::sweep;
+use crate::workload::shards::SHARDS;
 
 /// Subjects that only write and sync. They are references for the engines, and are drawn in grey.
 const REFERENCES: [&str; 3] = ["raw", "floor", "fio"];
@@ -45,8 +46,10 @@ impl<'a> Section<'a> {
         let sweep_of = |report: &Report| {
             sweeps.iter().position(|runs| runs.iter().any(|run| std::ptr::eq(*run, report)))
         };
-        let key = |r: &&Report| (r.workload, r.shape.payload_bytes, r.shape.nodes, sweep_of(r).is_some());
-        let section = |((workload, _, _, is_sweep), reports): (_, Vec<&'a Report>)| {
+        let key = |r: &&Report| {
+            (r.workload, r.shape.payload_bytes, r.shape.nodes, is_scaling(r), sweep_of(r).is_some())
+        };
+        let section = |((workload, _, _, _, is_sweep), reports): (_, Vec<&'a Report>)| {
             let run = |label: String, report| PlottedRun { label, colour: colour(report), report };
             let is_one_subject = reports.iter().all(|report| report.name == reports[0].name);
             let groups = if is_sweep {
@@ -164,9 +167,14 @@ impl<'a> Section<'a> {
     }
 }
 
+fn is_scaling(report: &Report) -> bool {
+    report.shape.parameters.contains_key(SHARDS)
+}
+
 /// Describes what the runs of a section have in common.
 fn title(report: &Report, is_sweep: bool, name: Option<&str>) -> String {
     let mut parts = vec![format!("{}{}", report.workload, if is_sweep { " sweep" } else { "" })];
+    parts.extend(is_scaling(report).then(|| "scaling over shards".to_owned()));
     let bytes = report.shape.payload_bytes;
     parts.extend((bytes > 0).then(|| format!("{} records", Unit::Bytes.text(bytes as f64))));
     parts.extend(report.shape.nodes.map(|nodes| counted(nodes.into(), "node")));
@@ -177,6 +185,10 @@ fn title(report: &Report, is_sweep: bool, name: Option<&str>) -> String {
 /// Describes the rest of the shape, but for the connections: those depend on a subject's client.
 fn load(report: &Report) -> String {
     let (shape, mut parts) = (&report.shape, Vec::new());
+    // The rest of the load follows from the number of shards.
+    if let Some(shards) = shape.parameters.get(SHARDS).and_then(|shards| shards.parse().ok()) {
+        return counted(shards, "shard");
+    }
     let noun = if report.workload == Workload::Read { "reader" } else { "writer" };
     parts.extend(shape.writers.map(|writers| counted(writers.into(), noun)));
     parts.extend(shape.offered_per_s.map(|rate| format!("{}/s offered", Unit::Count.text(rate))));

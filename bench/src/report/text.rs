@@ -81,14 +81,17 @@ impl Report {
         if let Some(gb) = self.written_gb_per_day {
             writeln!(f, "  writes     {} GB a day at this load", number(gb))?;
         }
-        writeln!(
-            f,
-            "  cpu µs/rec {:.2} (load generator {:.2}, servers {:.2}); others kept {:.2} cores busy",
-            self.cpu_us_per_record,
-            self.cpu_load_us_per_record,
-            self.cpu_servers_us_per_record,
-            self.other_cores
-        )?;
+        // The sum of several generators has no processor times.
+        if self.cpu_us_per_record > 0.0 {
+            writeln!(
+                f,
+                "  cpu µs/rec {:.2} (load generator {:.2}, servers {:.2}); others kept {:.2} cores busy",
+                self.cpu_us_per_record,
+                self.cpu_load_us_per_record,
+                self.cpu_servers_us_per_record,
+                self.other_cores
+            )?;
+        }
         if let (Some(amplification), Some(flushes)) = (self.disk_bytes_per_payload_byte, self.flushes) {
             write!(f, "  device     {amplification:.2} bytes written per payload byte")?;
             if let (Some(read), Some(busy)) = (self.disk_read_bytes_per_payload_byte, self.disk_busy_percent)

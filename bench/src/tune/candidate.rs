@@ -44,6 +44,8 @@ pub(super) fn all() -> Vec<Candidate> {
         of(&[("node.shards", "2")], closed),
         of(&[("node.shards", "4")], closed),
         of(&[("node.shards", "8")], closed),
+        of(&[("node.shards", "16")], closed),
+        of(&[("node.shards", "32")], closed),
         of(&[("wal.batch_delay", "2ms"), ("wal.batch_target", "2MiB")], closed),
         of(&[("io.spin", "500us")], both),
         of(&[("wal.in_flight", "2")], both),

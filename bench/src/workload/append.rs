@@ -11,9 +11,11 @@ use crate::report::{Report, Shape, Workload};
 use crate::rounds::{Run, shape};
 use crate::site::{LogRequirements, Site, SystemUnderTest, prepare, shards};
 use crate::target::{HandleTarget, InlineTarget, QueueTarget, ThreadsTarget};
+use crate::workers::{self, WORKERS_MAX};
 use crate::workplace::WorkDir;
 use core::time::Duration;
 use tidelog::config::Config;
+use tidelog::{Cluster, Partition};
 
 /// A record that a cluster does not answer in this time counts as unknown.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,8 +57,10 @@ pub struct Append {
     pub payload_bytes: usize,
     /// Partitions written to, one after the other.
     pub partitions: u32,
-    /// Connections to each node, for [`AppendPath::Appends`]. `None` is one for each writer of a closed loop, and 4 otherwise.
+    /// Each worker's connections to each node, for [`AppendPath::Appends`]. `None` is one for each writer of a closed loop, and 4 otherwise.
     pub connections: Option<u32>,
+    /// The threads that generate the load. Each has its share of the partitions and of the load, and a thread of the client.
+    pub workers: u32,
     /// The bytes that the log keeps, in all partitions together.
     pub keep_bytes: u64,
 }
@@ -70,6 +74,7 @@ impl Append {
             payload_bytes,
             partitions: 1,
             connections: None,
+            workers: 1,
             keep_bytes: KEEP_BYTES,
         }
     }
@@ -81,11 +86,17 @@ impl Append {
     pub fn run(&self, run: &Run<'_>) -> Result<Report, BenchError> {
         run.check()?;
         self.check(&run.site)?;
+        if self.way == AppendPath::Threads && run.start_at.is_some() {
+            return Err(BenchError::Options("blocking writers cannot start at a given time".into()));
+        }
         let mut driver = LoadDriver::new(self.pace, self.payload_bytes)?;
         let mut shape =
             Shape { partitions: self.partitions.into(), ..shape(self.pace, self.payload_bytes, &[]) };
         if self.keep_bytes != KEEP_BYTES {
             shape.parameters.insert("keep".into(), tidelog::config::unit::size_text(self.keep_bytes));
+        }
+        if self.workers > 1 {
+            shape.parameters.insert("workers".into(), self.workers.to_string());
         }
         let needs = LogRequirements { partitions: self.partitions, bytes: self.keep_bytes, trims: true };
         if let (AppendPath::Inline | AppendPath::Baseline { .. }, Site::Embedded(config)) =
@@ -113,8 +124,20 @@ impl Append {
             )?;
             run.measure(load, Some(&subject), |s| threads.span(&s.meter, s.warm, s.measure, &mut s.measured))?
         } else {
-            let mut target = self.target(&subject)?;
-            run.measure(load, Some(&subject), |span| span.drive(&mut driver, &mut *target))?
+            let ((cluster, partitions), is_remote) = (self.way_to(&subject)?, subject.engine.is_none());
+            // Generators that start together must not send at the same moments.
+            let seed = run.start_at.map_or(0, |_| clock::wall().as_nanos() as u64);
+            let open = |worker: u32| {
+                let (pace, connections) = (self.pace.share(worker, self.workers), Some(self.connections()));
+                let share = Append { pace, connections, ..*self };
+                let own = partitions.iter().skip(worker as usize).step_by(self.workers as usize).cloned();
+                let driver =
+                    LoadDriver::new(share.pace, self.payload_bytes)?.seeded(seed ^ u64::from(worker) << 32);
+                Ok((driver, share.target_of(&cluster, own.collect(), is_remote)?))
+            };
+            workers::with(self.workers, &open, |workers| {
+                run.measure(load, Some(&subject), |span| workers.drive(span))
+            })?
         };
         subject.close().map(|()| report)
     }
@@ -127,7 +150,19 @@ impl Append {
         if self.connections == Some(0) {
             return wrong("a client needs a connection to each node");
         }
+        if !(1..=WORKERS_MAX.min(self.partitions).min(self.pace.in_flight_max().max(1)))
+            .contains(&self.workers)
+        {
+            return wrong(
+                "a run has 1 to 256 workers, and each needs a partition and a record in flight: raise --partitions",
+            );
+        }
         match (self.way, self.pace, site) {
+            (AppendPath::Threads | AppendPath::Inline | AppendPath::Baseline { .. }, ..)
+                if self.workers > 1 =>
+            {
+                wrong("blocking writers, an inline node and a baseline have no workers")
+            }
             (AppendPath::Threads, Pace::Open { .. }, _) => {
                 wrong("a thread for each writer needs a closed loop")
             }
@@ -164,7 +199,7 @@ impl Append {
 
     fn connections(&self) -> u32 {
         self.connections.unwrap_or(match self.pace {
-            Pace::Closed { writers } => writers,
+            Pace::Closed { writers } => writers.div_ceil(self.workers),
             Pace::Open { .. } => CONNECTIONS,
         })
     }
@@ -189,17 +224,38 @@ impl Append {
 
     /// Opens a target that appends to the log of `subject`.
     pub(super) fn target(&self, subject: &SystemUnderTest) -> Result<Box<dyn Target>, BenchError> {
-        let (partitions, in_flight_max) = (subject.partitions.clone(), self.pace.in_flight_max());
+        let (cluster, partitions) = self.way_to(subject)?;
+        self.target_of(&cluster, partitions, subject.engine.is_none())
+    }
+
+    /// Returns the handles of the load. Over the network they have a client of their own, with a thread for each worker.
+    fn way_to(&self, subject: &SystemUnderTest) -> Result<(Cluster, Vec<Partition>), BenchError> {
+        if subject.engine.is_some() {
+            return Ok((subject.cluster.clone(), subject.partitions.clone()));
+        }
+        let is_single = self.way == AppendPath::Appends;
+        let options = subject.options.clone().threads(self.workers as usize);
+        let cluster =
+            connect(&options.connections_per_node(if is_single { self.connections() } else { 1 }))?.cluster();
+        let own = subject.partitions.iter().map(|partition| cluster.partition_by_id(partition.id()));
+        let own =
+            own.map(|partition| if is_single { partition.within(TIMEOUT) } else { partition }).collect();
+        Ok((cluster, own))
+    }
+
+    fn target_of(
+        &self,
+        cluster: &Cluster,
+        partitions: Vec<Partition>,
+        is_remote: bool,
+    ) -> Result<Box<dyn Target>, BenchError> {
         let mut target: Box<dyn Target> = match self.way {
-            AppendPath::Writer => Box::new(writers(subject, self.pace, self.payload_bytes)?),
-            AppendPath::Queue => Box::new(QueueTarget::new(&subject.cluster, partitions, in_flight_max)),
-            _ if subject.engine.is_some() => Box::new(HandleTarget::of_partitions(partitions, 1)),
-            _ => {
-                let client = connect(&subject.options.clone().connections_per_node(self.connections()))?;
-                let own =
-                    partitions.iter().map(|partition| client.partition_by_id(partition.id()).within(TIMEOUT));
-                Box::new(HandleTarget::of_partitions(own.collect(), self.connections()))
-            }
+            AppendPath::Writer => Box::new(writers(&partitions, self.pace, self.payload_bytes)?),
+            AppendPath::Queue => Box::new(QueueTarget::new(cluster, partitions, self.pace.in_flight_max())),
+            _ => Box::new(HandleTarget::of_partitions(
+                partitions,
+                if is_remote { self.connections() } else { 1 },
+            )),
         };
         wait_ready(&mut *target, self.payload_bytes)?;
         Ok(target)
@@ -241,7 +297,8 @@ pub struct Load {
 }
 
 /// Measures one round of appends to all partitions of a new node with this configuration. Its data is in a new directory
-/// below `node.data_dir`, which is removed afterwards.
+/// below `node.data_dir`, which is removed afterwards. The load has a worker for every two partitions, on up to a
+/// quarter of the cores.
 ///
 /// # Errors
 /// As [`Append::run`].
@@ -257,6 +314,8 @@ pub struct Load {
 /// ```
 pub fn one_round(config: &Config, load: &Load) -> Result<Report, BenchError> {
     let partitions = u32::try_from(config.cluster.partitions).unwrap_or(u32::MAX);
-    let append = Append { partitions, ..Append::new(load.pace, load.payload_bytes) };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from) as u32;
+    let workers = (partitions / 2).min(cores / 4).min(load.pace.in_flight_max()).max(1);
+    let append = Append { partitions, workers, ..Append::new(load.pace, load.payload_bytes) };
     append.run(&Run::once(Site::Embedded(config), load.warm, load.measure))
 }

@@ -53,7 +53,7 @@ impl Failover {
         let mut driver = LoadDriver::new(pace, self.payload_bytes)?;
         let subject = run.site.open(LogRequirements { partitions: 1, bytes: KEEP_BYTES, trims: true })?;
         let (partition, nodes) = (&subject.partitions[0], processes(&subject));
-        let mut writer = writers(&subject, pace, self.payload_bytes)?;
+        let mut writer = writers(&subject.partitions, pace, self.payload_bytes)?;
         let fate = if self.freezes { "frozen" } else { "killed" };
         let load =
             (Workload::Failover, "tidelog", shape(pace, self.payload_bytes, &[("leader", fate.into())]));

@@ -5,6 +5,7 @@ pub mod failover;
 pub mod mixed;
 pub mod read;
 pub mod recovery;
+pub mod shards;
 pub mod tail;
 
 use crate::error::{BenchError, cannot};
@@ -64,14 +65,13 @@ fn payloads(bytes: usize) -> Result<Payloads, BenchError> {
 
 /// Takes over the partitions with writers whose buffers hold all records in flight.
 fn writers(
-    subject: &SystemUnderTest,
+    partitions: &[Partition],
     pace: Pace,
     payload_bytes: usize,
 ) -> Result<HandleTarget<Offsets>, BenchError> {
     let buffer_bytes = (pace.in_flight_max() as usize + 1) * 2 * record_bytes(payload_bytes) as usize;
     let options = || WriterOptions::take_over().buffer_bytes(buffer_bytes);
-    let opening: Vec<_> =
-        subject.partitions.iter().map(|partition| partition.writer_with(options())).collect();
+    let opening: Vec<_> = partitions.iter().map(|partition| partition.writer_with(options())).collect();
     let writers = opening.into_iter().map(|writer| writer.wait().map_err(cannot("take over a partition")));
     Ok(HandleTarget::of_writers(writers.collect::<Result<_, _>>()?))
 }

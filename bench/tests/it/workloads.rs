@@ -6,7 +6,9 @@ use tempfile::TempDir;
 use tidelog::config::Config;
 use tidelog_bench::workload::append::{Append, AppendPath};
 use tidelog_bench::workload::read::{Freshness, Read};
-use tidelog_bench::workload::{failover::Failover, mixed::Mixed, recovery::Recovery, tail::Tail};
+use tidelog_bench::workload::{
+    failover::Failover, mixed::Mixed, recovery::Recovery, shards::Shards, tail::Tail,
+};
 use tidelog_bench::{Baseline, BenchError, OwnLog, Pace, Report, Results, Run, Site, Spacing};
 
 const CLOSED: Append = Append::new(Pace::Closed { writers: 8 }, 300);
@@ -156,6 +158,57 @@ fn a_running_cluster_gets_a_log_of_the_run_s_own_and_loses_it_again() {
     assert_eq!(logs(), ["default"]);
     let default = node.cluster().open_log("default").wait().unwrap().partition(0);
     assert_eq!(default.describe().wait().unwrap().bounds.end.get(), 0);
+    node.close().unwrap();
+}
+
+#[test]
+fn workers_share_the_partitions_and_the_load() {
+    let (_dir, config) = small();
+    let run = short(Site::Embedded(&config));
+    for way in [AppendPath::Appends, AppendPath::Writer, AppendPath::Queue] {
+        measure(run, |run| Append { way, partitions: 4, workers: 3, ..CLOSED }.run(run));
+    }
+    // Equal gaps make the number of due records exact, but for one of each worker.
+    let pace = Pace::Open { per_second: 3000.0, spacing: Spacing::Uniform, in_flight_max: 4096 };
+    let report = Append { pace, partitions: 3, workers: 3, ..CLOSED }.run(&run).unwrap();
+    assert!(report.due.unwrap().abs_diff(300) <= 3 && report.busiest_worker_percent.is_some(), "{report}");
+    assert!(matches!(Append { workers: 2, ..CLOSED }.run(&run), Err(BenchError::Options(_))));
+}
+
+#[test]
+fn each_number_of_shards_has_a_run_and_all_share_a_plot() {
+    let (_dir, config) = small();
+    let reports = Shards { to: Some(3), in_flight: 4, payload_bytes: 300 }
+        .run(&short(Site::Embedded(&config)))
+        .unwrap();
+    assert_eq!(
+        Vec::from_iter(reports.iter().map(|report| &report.shape.parameters["shards"])),
+        ["1", "2", "3"]
+    );
+    assert_eq!(reports[2].settings["node.shards"], "3");
+    let page = tidelog_bench::page::Page::new("", &reports).html();
+    assert!(page.contains("scaling over shards") && page.contains("3 shards"));
+}
+
+#[test]
+fn a_run_at_a_given_time_counts_each_record_in_a_second() {
+    let (_dir, config) = small();
+    let node = tidelog_net::open(config).unwrap();
+    let log = OwnLog::connect(tidelog_net::ClientOptions::new(vec![node.ready().address.unwrap()])).unwrap();
+    let at = |wait| Run {
+        seconds: 1.0,
+        start_at: Some(tidelog_bench::clock::wall() + wait),
+        ..short(Site::Cluster { log: &log, servers: &[], dir: None })
+    };
+    let append = Append { pace: Pace::open(500.0), partitions: 2, workers: 2, ..CLOSED };
+    assert!(
+        matches!(append.run(&at(Duration::ZERO)), Err(BenchError::Options(why)) if why.contains("next hour"))
+    );
+    let report = append.run(&at(Duration::from_secs(1))).unwrap();
+    let seconds = report.generator.as_ref().unwrap().seconds.iter().map(|second| second.counts);
+    let counted: u64 = seconds.map(|counts| counts.records + counts.late + counts.errors.total()).sum();
+    assert!(counted > 0 && Some(counted) == report.due, "{counted}: {report}");
+    log.close().unwrap();
     node.close().unwrap();
 }
 

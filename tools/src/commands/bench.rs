@@ -1,6 +1,7 @@
 //! `tidelog bench`: measurements.
 
 mod compare;
+mod merge;
 pub(crate) mod node;
 mod place;
 mod report;
@@ -32,6 +33,9 @@ pub(crate) enum Command {
     /// Compare two result files, or let two configurations or programs take turns
     #[command(after_help = compare::EXAMPLES)]
     Compare(compare::Args),
+    /// Add up the results of load generators that ran at the same time
+    #[command(after_help = merge::EXAMPLES)]
+    Merge(merge::Args),
     /// Draw result files as one HTML page with plots
     #[command(after_help = report::EXAMPLES)]
     Report(report::Args),
@@ -43,6 +47,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Suite(args) => suite::run(&args),
         Command::Storage(args) => storage::run(args),
         Command::Compare(args) => compare::run(args),
+        Command::Merge(args) => merge::run(&args),
         Command::Report(args) => report::run(args),
     }
 }

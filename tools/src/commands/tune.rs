@@ -13,7 +13,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog tune --dir . --goal throughput --out tuned.toml
   tidelog tune --dir . --goal latency --rate 20000 --profile nvme --out tuned.toml
 
-The command runs one node in this process and tries values of the write path's keys. None of them changes durability. \
+The command runs one node in this process and tries numbers of shards and values of the write path's keys. None of them changes durability. \
 The profile sets values only if new rounds confirm a gain, and show no figure of the goal worse. Use it with \
 profile = [\"tuned.toml\"] in a node's configuration, after the profiles that the search started from.
 
@@ -50,12 +50,13 @@ pub(crate) struct Args {
     /// Records per second at which latency is measured
     #[arg(long, value_name = "R", default_value_t = 5000, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
     rate: u32,
-    /// Number of writers with which throughput is measured. Each has one record in flight
-    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536))]
-    writers: u32,
-    /// Number of partitions over which the records are spread. With several, more shards are tried too
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=65_536))]
-    partitions: u64,
+    /// Number of writers with which throughput is measured. Each has one record in flight. Default: 256 for each partition
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    writers: Option<u32>,
+    /// Number of partitions over which the records are spread, and so the most shards that are tried. Default: the
+    /// largest power of two up to half of the cores and up to 32
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    partitions: Option<u32>,
     #[command(flatten)]
     output: OutputArgs,
     #[command(flatten)]
@@ -68,7 +69,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
             .advise("give --out a name such as tuned.toml"));
     }
     interrupted::prepare_to_write(&args.out, &format!("# {PROFILE_HEAD}"))?;
-    let base = args.node.config(&args.dir, args.partitions)?;
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let partitions = args.partitions.unwrap_or(1 << (cores / 2).clamp(1, 32).ilog2());
+    let base = args.node.config(&args.dir, partitions.into())?;
     check_not_started_from(&args.out, &base.profile, args.node.config.as_deref())?;
     let options = TuneOptions {
         goal: match args.goal {
@@ -79,7 +82,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         seconds: args.seconds,
         payload_bytes: usize::try_from(args.payload).map_err(Failure::usage)?,
         offered_per_s: args.rate,
-        writers: args.writers,
+        writers: args.writers.unwrap_or((256 * partitions).min(65_536)),
     };
     interrupted::clean_up_on_interrupt(args.dir.clone())?;
     let tuned = tune(&base, options, &Bar::new())?;

@@ -1,7 +1,7 @@
 //! `tidelog bench suite`: all workloads on one host, within a given time.
 
 use super::node::NodeArgs;
-use super::workload::{Workload, knee_line, note_lines};
+use super::workload::{Workload, knee_line, note_lines, shards_lines};
 use crate::failure::{Exit, Failure};
 use crate::interrupted::prepare_to_write;
 use crate::output::{Output, OutputArgs, Printer};
@@ -50,6 +50,7 @@ const STEPS: &[(&str, f64)] = &[
     ("append --closed 256 --baseline raw", 1.0),
     ("append --pipelined 4096 --writer --payload 128B", 1.0),
     ("sweep", SWEEP_RUNS),
+    ("shards", 1.5),
     ("read --scan SIZE", 1.0),
     ("mixed --scan SIZE", 1.0),
     ("recovery --size SIZE", 1.0),
@@ -79,8 +80,11 @@ struct Step {
 impl Args {
     /// Returns the words of a step that takes about `seconds` for each run.
     fn words(&self, step: &str, seconds: f64) -> Vec<OsString> {
-        let (share, rounds) =
-            if step.starts_with("sweep") { (MEASURED_SHARE / 3.0, 3.0) } else { (MEASURED_SHARE, 5.0) };
+        let (share, rounds) = if step.starts_with("sweep") || step == "shards" {
+            (MEASURED_SHARE / 3.0, 3.0)
+        } else {
+            (MEASURED_SHARE, 5.0)
+        };
         let round = (seconds * share / rounds).max(0.1);
         let size = format!("{:.0}MiB", (self.minutes * 51.2).clamp(8.0, 512.0));
         // A short suite has no time to wait for the reuse of segments.
@@ -170,7 +174,10 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
 
 /// Returns the result of a step as one line.
 fn summary(reports: &[Report]) -> String {
-    let [report] = reports else { return knee_line(reports) };
+    let [report] = reports else {
+        let shards = shards_lines(reports);
+        return if shards.is_empty() { knee_line(reports) } else { shards.join("; ") };
+    };
     let figures = report.figures().into_iter().filter(|name| !name.starts_with("cpu_"));
     let figures = figures.filter_map(|name| Some(format!("{name} {}", report.spread(&name)?)));
     let errors = (report.errors > 0).then(|| format!("{} errors", report.errors));

@@ -9,9 +9,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_bench::workload::append::{Append, AppendPath};
 use tidelog_bench::workload::read::{Freshness, Read};
-use tidelog_bench::workload::{failover::Failover, mixed::Mixed, recovery::Recovery, tail::Tail};
+use tidelog_bench::workload::{
+    failover::Failover,
+    mixed::Mixed,
+    recovery::Recovery,
+    shards::{SHARDS, Shards},
+    tail::Tail,
+};
 use tidelog_bench::{Baseline, BenchError, Pace, Progress, Report, Results, Run, Silent, sweep};
-use tidelog_types::NodeId;
+use tidelog_types::{NodeId, ReplicatedMs};
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Workload {
@@ -23,6 +29,7 @@ pub(crate) enum Workload {
   tidelog bench append --dir . --closed 256 --set wal.sync=fdatasync --save b.json
   tidelog bench append --dir . --nodes 3 --writer --pipelined 4096
   tidelog bench append --cluster 127.0.0.1:7101,127.0.0.1:7102 --pipelined 1024 --output json
+  tidelog bench append --cluster db1:7101 --partitions 192 --workers 16 --rate 500000 --start-at 2027-01-05T12:00:00Z --save a.json
 
 The load is an open loop: each record is sent at a fixed time, whether or not earlier ones are answered, and its latency \
 counts from that time. With --closed and --pipelined, new records wait for the answers to earlier ones.\n\n\
@@ -92,6 +99,16 @@ The rate doubles from run to run; --seconds and --rounds are those of each. The 
 the records are acknowledged in time, and the median latency is at most five times its lowest value."
     )]
     Sweep(SweepArgs),
+    /// Measure how the rate of appends grows with the number of shards on one drive
+    #[command(
+        args_override_self = true,
+        after_help = "Examples:
+  tidelog bench shards --dir /mnt/a --save shards.json
+
+The number of shards doubles from run to run; --seconds and --rounds are those of each. Each shard gets four partitions, a \
+worker of the load generator, and --pipelined records in flight."
+    )]
+    Shards(ShardsArgs),
 }
 
 /// The flags of every workload.
@@ -100,8 +117,8 @@ pub(crate) struct WorkloadArgs {
     /// Size of each record's payload
     #[arg(long, value_name = "BYTES", default_value = "1KiB", value_parser = flag::bytes)]
     payload: u64,
-    /// Measured time of all rounds together, in seconds. Default: 2 for each round; 3 for failover; 1 for recovery and
-    /// sweep
+    /// Measured time of all rounds together, in seconds. Default: 2 for each round; 3 for failover; 1 for recovery,
+    /// sweep and shards
     #[arg(long, value_name = "S", help_heading = "Run")]
     seconds: Option<f64>,
     /// Time before the measurement in each round, in seconds. Default: 0.5
@@ -114,7 +131,7 @@ pub(crate) struct WorkloadArgs {
     /// Before each round, print `ready` and wait for a line of input. A script can so let several runs take turns
     #[arg(long, help_heading = "Run")]
     take_turns: bool,
-    /// Number of rounds. Each measures the bare disk and then the load. Default: 5; 3 for sweep
+    /// Number of rounds. Each measures the bare disk and then the load. Default: 5; 3 for sweep and shards
     #[arg(long, value_name = "N", help_heading = "Run", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
     /// Do not measure the bare disk
@@ -172,12 +189,15 @@ struct AppendPathArgs {
     /// With --baseline raw: number of batches in flight
     #[arg(long, value_name = "N", default_value_t = 1, requires = "baseline")]
     depth: usize,
-    /// Connections to each node. Default: one for each writer with --closed, otherwise 4
+    /// Each worker's connections to each node. Default: one for each writer with --closed, otherwise 4
     #[arg(long, value_name = "N", conflicts_with = "way", value_parser = clap::value_parser!(u32).range(1..=4096))]
     connections: Option<u32>,
     /// Number of partitions over which the records are spread. Give each shard at least one
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     partitions: u32,
+    /// Number of threads that generate the load. Each has its share of the partitions, and a thread of the client
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
+    workers: u32,
     /// Size of the log. Older records are removed, so that the WAL reuses its segments
     #[arg(long, value_name = "BYTES", default_value = "128MiB", value_parser = flag::bytes)]
     keep: u64,
@@ -205,6 +225,7 @@ impl AppendPathArgs {
             payload_bytes,
             partitions: self.partitions,
             connections: self.connections,
+            workers: self.workers,
             keep_bytes: self.keep,
         }
     }
@@ -222,6 +243,10 @@ pub(crate) struct AppendArgs {
     /// Pipelined load: number of records in flight, over few connections
     #[arg(long, value_name = "N", conflicts_with = "rate", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pipelined: Option<u32>,
+    /// With --cluster: begin to measure at this time, such as 2027-01-05T12:00:00Z. `tidelog bench merge` adds up the
+    /// runs of several hosts that have the same time. The run has one round, by default of 30 s
+    #[arg(long, value_name = "TIME", value_parser = flag::time, conflicts_with_all = ["rounds", "take_turns", "dir"])]
+    start_at: Option<ReplicatedMs>,
     #[command(flatten)]
     way: AppendPathArgs,
     #[command(flatten)]
@@ -238,6 +263,18 @@ pub(crate) struct SweepArgs {
     to: u32,
     #[command(flatten)]
     way: AppendPathArgs,
+    #[command(flatten)]
+    common: WorkloadArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ShardsArgs {
+    /// The highest number of shards. Default: half of the cores, and at least 2
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
+    to: Option<u32>,
+    /// Records in flight for each shard
+    #[arg(long, value_name = "N", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pipelined: u32,
     #[command(flatten)]
     common: WorkloadArgs,
 }
@@ -341,6 +378,7 @@ impl Workload {
             | Workload::Mixed(MixedArgs { common, .. })
             | Workload::Failover(FailoverArgs { common, .. })
             | Workload::Recovery(RecoveryArgs { common, .. })
+            | Workload::Shards(ShardsArgs { common, .. })
             | Workload::Sweep(SweepArgs { common, .. }) => common,
         }
     }
@@ -374,10 +412,12 @@ impl Workload {
         progress: &dyn Progress,
     ) -> Result<(Vec<Report>, Result<(), Failure>), Failure> {
         let common = self.common();
+        let start_at = if let Workload::Append(args) = self { args.start_at } else { None };
         let (processes, rounds, round_seconds) = match self {
+            _ if start_at.is_some() => (None, 1, 30.0),
             Workload::Failover(_) => (Some(3), 5, 3.0),
             Workload::Recovery(_) => (Some(1), 5, 1.0),
-            Workload::Sweep(_) => (None, 3, 1.0),
+            Workload::Sweep(_) | Workload::Shards(_) => (None, 3, 1.0),
             _ => (None, 5, 2.0),
         };
         let place = common.place.open(processes)?;
@@ -393,6 +433,7 @@ impl Workload {
                 && common.seconds.is_none()
                 && common.rounds.is_none(),
             device: !common.no_device,
+            start_at: start_at.map(|at| Duration::from_millis(at.0)),
             latency_log: common.latency_log.as_deref(),
             progress,
         };
@@ -450,8 +491,11 @@ impl Workload {
             Workload::Recovery(args) => {
                 Recovery { per_second: args.rate.into(), payload_bytes, log_bytes: args.size }.run(run)
             }
-            Workload::Sweep(_) if run.latency_log.is_some() => {
-                Err(BenchError::Options("--latency-log is for one run, and a sweep has many".into()))
+            Workload::Sweep(_) | Workload::Shards(_) if run.latency_log.is_some() => {
+                Err(BenchError::Options("--latency-log is for one run, and this command has many".into()))
+            }
+            Workload::Shards(args) => {
+                return Shards { to: args.to, in_flight: args.pipelined, payload_bytes }.run(run);
             }
             Workload::Sweep(args) => {
                 let at = |rate| args.way.append(Pace::open(rate), payload_bytes).run(run);
@@ -468,6 +512,13 @@ impl Workload {
             (Output::Text, Workload::Sweep(_)) => {
                 sweep_table(reports).iter().try_for_each(|line| out.line(line))?
             }
+            (Output::Text, Workload::Shards(_)) => {
+                shards_lines(reports)
+                    .iter()
+                    .chain(&note_lines(reports))
+                    .try_for_each(|line| out.line(line))?;
+                reports[0].device.iter().try_for_each(|device| out.line(device.to_string().trim_end()))?
+            }
             (Output::Text, _) => reports.iter().try_for_each(|report| out.line(report))?,
         }
         Ok(out.flush()?)
@@ -475,19 +526,33 @@ impl Workload {
 
     /// Fails if the figures do not describe the load that was asked for.
     fn verdict(&self, reports: &[Report]) -> Result<(), Failure> {
-        let report = &reports[0];
         if let Workload::Sweep(_) = self {
             let none = || Failure::failed("no rate was sustained").advise("begin lower with --from");
             return sweep::knee(&Vec::from_iter(reports)).map(drop).ok_or_else(none);
         }
-        match (report.shortfall(), report.errors - report.error_kinds.busy) {
-            (Some(why), _) => Err(Failure::failed(why)
-                .advise("offer less with --rate, or see what is possible with `tidelog bench sweep`")),
-            (None, 0) if report.records > 0 || report.errors == 0 => Ok(()),
-            (None, _) => Err(Failure::failed(format!("{} requests failed", report.errors))
-                .advise("the report counts them by kind; the nodes' logs say why")),
-        }
+        reports.iter().try_for_each(verdict)
     }
+}
+
+/// Fails if the report's rate was not reached, or if its requests failed.
+pub(super) fn verdict(report: &Report) -> Result<(), Failure> {
+    match (report.shortfall(), report.errors - report.error_kinds.busy) {
+        (Some(why), _) => Err(Failure::failed(why)
+            .advise("offer less with --rate, or see what is possible with `tidelog bench sweep`")),
+        (None, 0) if report.records > 0 || report.errors == 0 => Ok(()),
+        (None, _) => Err(Failure::failed(format!("{} requests failed", report.errors))
+            .advise("the report counts them by kind; the nodes' logs say why")),
+    }
+}
+
+/// Returns the rate of each number of shards, and its ratio to that of one shard.
+pub(super) fn shards_lines(reports: &[Report]) -> Vec<String> {
+    let line = |report: &Report| {
+        let (shards, rate) = (report.shape.parameters.get(SHARDS)?, report.spread("records_per_s")?);
+        let ratio = rate.median / reports[0].spread("records_per_s")?.median;
+        Some(format!("shards {shards}: {rate} records/s, {ratio:.2} ×"))
+    };
+    reports.iter().filter_map(line).collect()
 }
 
 /// Shows no progress, and lets the caller start each round. Without a caller, the rounds follow each other.
