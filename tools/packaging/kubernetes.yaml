@@ -1,4 +1,4 @@
-# Three nodes. docs/install.md has the steps: they need the Secret `tidelog-tls`, and at first the ConfigMap `tidelog-bootstrap`.
+# Three nodes. docs/install.md has the steps: they need the Secrets `tidelog-tls` and `tidelog-admin`, and at first the ConfigMap `tidelog-bootstrap`.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -26,11 +26,11 @@ data:
     [security]
     mode = "tls"
     ca = "/etc/tidelog-tls/ca.pem"
+    certificate = "/etc/tidelog-tls/node.pem"
+    key = "/etc/tidelog-tls/node.key"
   start: |
     set -eu
     export TIDELOG_NODE_ID=$((${POD##*-} + 1)) TIDELOG_NODE_ADVERTISE=$POD.tidelog.$NAMESPACE.svc:7101
-    own=/etc/tidelog-tls/node-$TIDELOG_NODE_ID
-    export TIDELOG_SECURITY_CERTIFICATE=$own.pem TIDELOG_SECURITY_KEY=$own.key
     if [ ! -e /var/lib/tidelog/data/identity ]; then
       if [ "${BOOTSTRAP:-}" = true ] && [ $TIDELOG_NODE_ID -le 3 ]; then
         export TIDELOG_NODE_CREATE=true
@@ -72,8 +72,6 @@ spec:
   replicas: 3
   # The bootstrap needs all initial members at the same time.
   podManagementPolicy: Parallel
-  # Time to catch up before an update stops the next node.
-  minReadySeconds: 30
   selector:
     matchLabels: { app: tidelog }
   template:
@@ -109,10 +107,6 @@ spec:
               valueFrom: { configMapKeyRef: { name: tidelog-bootstrap, key: create, optional: true } }
             - name: TIDELOG_CLUSTER
               value: tidelog-0.tidelog:7101,tidelog-1.tidelog:7101,tidelog-2.tidelog:7101
-            # For the commands of `kubectl exec`.
-            - { name: TIDELOG_TLS_CA, value: /etc/tidelog-tls/ca.pem }
-            - { name: TIDELOG_TLS_CERT, value: /etc/tidelog-tls/client-admin.pem }
-            - { name: TIDELOG_TLS_KEY, value: /etc/tidelog-tls/client-admin.key }
           ports:
             - { name: tidelog, containerPort: 7101 }
             - { name: admin, containerPort: 7180 }
@@ -130,7 +124,10 @@ spec:
             seccompProfile: { type: RuntimeDefault }
           volumeMounts:
             - { name: config, mountPath: /etc/tidelog }
-            - { name: tls, mountPath: /etc/tidelog-tls }
+            # A pod sees only its own key.
+            - { name: tls, mountPath: /etc/tidelog-tls/ca.pem, subPath: ca.pem }
+            - { name: tls, mountPath: /etc/tidelog-tls/node.pem, subPathExpr: $(POD).pem }
+            - { name: tls, mountPath: /etc/tidelog-tls/node.key, subPathExpr: $(POD).key }
             - { name: data, mountPath: /var/lib/tidelog }
       volumes:
         - name: config
@@ -144,3 +141,41 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: { storage: 50Gi }
+---
+# Only this pod has the admin's key: kubectl exec deployment/tidelog-admin -- tidelog cluster health
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: tidelog-admin
+spec:
+  selector:
+    matchLabels: { app: tidelog-admin }
+  template:
+    metadata:
+      labels: { app: tidelog-admin }
+    spec:
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 0
+      securityContext: { runAsNonRoot: true, runAsUser: 710, runAsGroup: 710, fsGroup: 710 }
+      containers:
+        - name: admin
+          image: localhost/tidelog
+          imagePullPolicy: IfNotPresent
+          command: [sleep, infinity]
+          env:
+            - name: TIDELOG_CLUSTER
+              value: tidelog-0.tidelog:7101,tidelog-1.tidelog:7101,tidelog-2.tidelog:7101
+            - { name: TIDELOG_TLS_CA, value: /etc/tidelog-admin/ca.pem }
+            - { name: TIDELOG_TLS_CERT, value: /etc/tidelog-admin/client-admin.pem }
+            - { name: TIDELOG_TLS_KEY, value: /etc/tidelog-admin/client-admin.key }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+            seccompProfile: { type: RuntimeDefault }
+          volumeMounts:
+            - { name: tls, mountPath: /etc/tidelog-admin }
+      volumes:
+        - name: tls
+          secret: { secretName: tidelog-admin, defaultMode: 0440 }

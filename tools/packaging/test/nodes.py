@@ -90,8 +90,12 @@ def service():
 MANIFEST = {part['kind']: part for part in yaml.safe_load_all((PACKAGING / 'kubernetes.yaml').read_text())}
 POD = MANIFEST['StatefulSet']['spec']['template']['spec']
 CONTAINER = POD['containers'][0]
-ENV = {variable['name']: variable['value'] for variable in CONTAINER['env'] if 'value' in variable}
+ADMIN = MANIFEST['Deployment']['spec']['template']['spec']['containers'][0]
 USER = POD['securityContext']['runAsUser']
+
+
+def environment(container):
+    return {variable['name']: variable['value'] for variable in container['env'] if 'value' in variable}
 
 
 def start(number, **env):
@@ -99,9 +103,14 @@ def start(number, **env):
     env |= {'POD': f'tidelog-{number}', 'NAMESPACE': 'test', 'TIDELOG_LOG': 'error',
             'TIDELOG_IO_BACKEND': ['uring', 'blocking'][number % 2]}
     sh(f'install -d -o {USER} volume{number}')
-    script = f'mount --bind volume{number} /var/lib/tidelog; mount --bind config /etc/tidelog; exec python3 "$0" container'
+    script = f'mount --bind volume{number} /var/lib/tidelog; mount --bind config /etc/tidelog; '
+    script += 'mount -t tmpfs none /etc/tidelog-tls; mount -t tmpfs none /etc/tidelog-admin; '
+    for mount in (mount for mount in CONTAINER['volumeMounts'] if mount['name'] == 'tls'):
+        file = mount.get('subPath') or mount['subPathExpr'].replace('$(POD)', env['POD'])
+        script += f"cp -p secret/{file} {mount['mountPath']}; "
+    script += 'exec python3 "$0" container'
     return subprocess.Popen(['ip', 'netns', 'exec', f'pod{number}', 'sh', '-ec', script, __file__],
-                            env=os.environ | env, stdout=subprocess.DEVNULL)
+                            env={'PATH': os.environ['PATH']} | environment(CONTAINER) | env, stdout=subprocess.DEVNULL)
 
 
 def container():
@@ -119,15 +128,16 @@ def probe(number, kind):
 
 def pods():
     """Three pods bootstrap. One restarts, one loses its volume, and a fourth joins."""
-    os.environ.update(ENV)
+    os.environ.update(environment(ADMIN))
     sh('mkdir config; ip link add pods up type bridge; ip address add 192.0.2.9/24 dev pods')
     for name, text in MANIFEST['ConfigMap']['data'].items():
         Path('config', name).write_text(text)
     secret = next(volume for volume in POD['volumes'] if 'secret' in volume)
-    place = next(mount['mountPath'] for mount in CONTAINER['volumeMounts'] if mount['name'] == secret['name'])
     mode, group = secret['secret']['defaultMode'], POD['securityContext']['fsGroup']
-    sh(f'install -D -g {group} -m {mode:o} -t {place} pki/ca.pem pki/node-* pki/client-admin.*')
+    sh(f"install -D -m {mode:o} -t {ADMIN['volumeMounts'][0]['mountPath']} pki/ca.pem pki/client-admin.*; mkdir /etc/tidelog-tls")
+    sh(f'install -D -m {mode:o} -g {group} -t secret pki/ca.pem')
     for n in range(4):
+        sh(f'for end in pem key; do install -m {mode:o} -g {group} pki/node-{n + 1}.$end secret/tidelog-{n}.$end; done')
         sh(f"""ip netns add pod{n}; ip link add pod{n} up master pods type veth peer eth0 netns pod{n}
             ip -n pod{n} address add 192.0.2.{n + 1}/24 dev eth0; ip -n pod{n} link set eth0 up; ip -n pod{n} link set lo up
             echo 192.0.2.{n + 1} tidelog-{n}.tidelog tidelog-{n}.tidelog.test.svc >>/etc/hosts""")
