@@ -60,8 +60,11 @@ impl Tool {
                 let mut valgrind = Command::new("valgrind");
                 valgrind.args(["-q", "--tool=callgrind", "--collect-atstart=no"]);
                 valgrind.args([COUNTED, UNCOUNTED].map(|name| format!("--toggle-collect={name}")));
-                let printed =
-                    run(valgrind.arg(format!("--callgrind-out-file={file}")), "simulated", cell, dir)?;
+                let printed = run(
+                    valgrind.arg(format!("--callgrind-out-file={file}")),
+                    &["simulated", &cell.to_string()],
+                    dir,
+                )?;
                 let (allocations, disk_bytes) =
                     printed.trim().split_once(' ').ok_or("the cell printed no counts")?;
                 Ok(vec![
@@ -71,7 +74,7 @@ impl Tool {
                 ])
             }
             Tool::Allocator => {
-                let printed = run(&mut Command::new("env"), "steady", cell, dir)?;
+                let printed = run(&mut Command::new("env"), &["steady", &cell.to_string()], dir)?;
                 let (allocations, _) = printed.split_once(' ').ok_or("the cell printed no counts")?;
                 let value = allocations.parse::<f64>()? / (STEADY_ROUNDS * cell.writers) as f64;
                 Ok(vec![Count { name: "allocs-steady", value, repeats: true }])
@@ -80,14 +83,17 @@ impl Tool {
                 let file = format!("{cell}.dhat");
                 let mut valgrind = Command::new("valgrind");
                 valgrind.args(["-q", "--tool=dhat", "--mode=copy", "--num-callers=100"]);
-                run(valgrind.arg(format!("--dhat-out-file={file}")), "simulated", cell, dir)?;
+                run(valgrind.arg(format!("--dhat-out-file={file}")), &["simulated", &cell.to_string()], dir)?;
                 Ok(vec![of_all("copied-bytes", copied_bytes(&fs::read_to_string(dir.join(file))?)?)])
             }
             Tool::Strace => {
                 let file = format!("{cell}.strace");
                 let mut strace = Command::new("strace");
-                let ran =
-                    run(strace.args(["-f", "-qq", "-e", "signal=none", "-o", &file]), "ring", cell, dir);
+                let ran = run(
+                    strace.args(["-f", "-qq", "-e", "signal=none", "-o", &file]),
+                    &["ring", &cell.to_string()],
+                    dir,
+                );
                 let removed = fs::remove_dir_all(dir.join(cell.to_string()));
                 ran?;
                 removed?;
@@ -121,8 +127,8 @@ impl Tool {
 }
 
 /// Runs this program under the tool, without the caller's environment. Returns its standard output.
-fn run(tool: &mut Command, mode: &str, cell: CostCase, dir: &Path) -> Result<String> {
-    tool.arg(std::env::current_exe()?).args([mode, &cell.to_string()]).current_dir(dir);
+fn run(tool: &mut Command, arguments: &[&str], dir: &Path) -> Result<String> {
+    tool.arg(std::env::current_exe()?).args(arguments).current_dir(dir);
     tool.env_clear()
         .env("GLIBC_TUNABLES", GLIBC_TUNABLES)
         .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
@@ -140,12 +146,24 @@ fn run(tool: &mut Command, mode: &str, cell: CostCase, dir: &Path) -> Result<Str
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// The total of a profile of callgrind.
+/// Runs this program under a command for callgrind, and returns the counted instructions.
+pub(crate) fn callgrind_total(valgrind: &mut Command, arguments: &[&str], dir: &Path) -> Result<u64> {
+    let file = format!("{}.callgrind", arguments.join("-"));
+    run(valgrind.arg(format!("--callgrind-out-file={file}")), arguments, dir)?;
+    total(&fs::read_to_string(dir.join(file))?)
+        .and_then(|total| (total > 0).then_some(total).ok_or(UNMARKED.into()))
+}
+
+/// The total of a cell's profile of callgrind.
 fn instructions(profile: &str) -> Result<u64> {
     // The profile names only functions with counted instructions.
     if !profile.contains(COUNTED) || profile.contains("tidelog_sim::state::") {
         return Err(UNMARKED.into());
     }
+    total(profile)
+}
+
+fn total(profile: &str) -> Result<u64> {
     let total =
         profile.lines().find_map(|line| line.strip_prefix("totals:")).ok_or("the profile has no total")?;
     Ok(total.trim().parse()?)

@@ -7,6 +7,7 @@
 mod cell;
 mod count;
 mod figures;
+mod fleet;
 mod load;
 mod machine;
 mod meter;
@@ -19,7 +20,7 @@ use figures::{Counts, Figures, rounded};
 use simulated::RunLength;
 use std::fs;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Mutex;
 
@@ -44,11 +45,16 @@ fn main() -> ExitCode {
             simulated::run(cell, if *mode == "steady" { RunLength::Steady } else { RunLength::Short });
             Ok(true)
         }
+        (["--fleet"], _) => empty_profiles().and_then(|dir| fleet::check(&dir)),
+        (["shards", count], _) => {
+            count.parse().map_err(Into::into).and_then(fleet::run_shards).map(|()| true)
+        }
+        (["idle", count], _) => count.parse().map(fleet::run_idle).map(|()| true).map_err(Into::into),
         (["ring", name], Some(cell)) => {
             ring::run(cell, Path::new(name));
             Ok(true)
         }
-        _ => Err(format!("unknown arguments. Usage: {COMMAND} [-- --write]").into()),
+        _ => Err(format!("unknown arguments. Usage: {COMMAND} [-- --write | --fleet]").into()),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,
@@ -60,18 +66,23 @@ fn main() -> ExitCode {
     }
 }
 
+/// Returns the directory for the tools' own output.
+fn empty_profiles() -> Result<PathBuf> {
+    let dir = std::env::current_exe()?.with_file_name("profiles");
+    if dir.exists() {
+        fs::remove_dir_all(&dir)?;
+    }
+    fs::create_dir(&dir)?;
+    Ok(dir)
+}
+
 /// Counts all cells and judges the counts. With `write`, they become the committed figures first.
 fn check(write: bool) -> Result<bool> {
     let mut figures = match fs::read_to_string(FIGURES) {
         Err(error) if error.kind() == ErrorKind::NotFound => Figures::default(),
         text => Figures::parse(&text?).map_err(|error| format!("{FIGURES}: {error}"))?,
     };
-    let dir = std::env::current_exe()?.with_file_name("profiles");
-    if dir.exists() {
-        fs::remove_dir_all(&dir)?;
-    }
-    fs::create_dir(&dir)?;
-
+    let dir = empty_profiles()?;
     let mut all = count_all(&dir)?;
     all.extend(payload_copies(&all));
     print_table(&all);

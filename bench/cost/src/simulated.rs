@@ -117,7 +117,7 @@ impl RemoteNodes for CountedNodes {
 }
 
 /// Fixed times and an even network, so that the seed has little influence on which events share a turn.
-fn steady() -> WorldConfig {
+pub(crate) fn steady() -> WorldConfig {
     WorldConfig {
         read_ns: (80_000, 80_000),
         write_ns: (30_000, 30_000),
