@@ -6,18 +6,13 @@
 #   nvme-qemu.sh TIDELOG [IO_TESTS]
 #
 # TIDELOG is the program. IO_TESTS is the test program of engine/io/tests/it, whose conformance suite then runs on the
-# polled disks. KERNEL_DEB names a kernel package to use; by default apt downloads one. Nothing is installed.
+# polled disks.
 # It needs an x86-64 Debian with qemu-system-x86, busybox-static, cpio, e2fsprogs, xfsprogs, xz-utils and python3.
 set -euo pipefail
-fail() { echo "error: $2" >&2; exit "$1"; }
+source "$(dirname "$0")/guest.sh"
 [[ $# =~ ^[12]$ && -x $1 && -x ${2:-$1} ]] || fail 2 "name the programs. Example: $0 target/release/tidelog"
-for program in qemu-system-x86_64 busybox cpio mkfs.ext4 mkfs.xfs xz python3 dpkg-deb; do
-    command -v $program >/dev/null || fail 2 "$program is missing. The head of $0 lists the packages."
-done
 here=$(cd "$(dirname "$0")" && pwd)
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
-root=$work/root
+prepare_guest "$1"
 
 # Serial number, sector size, volatile cache, file system, polled I/O, back-end. Disk d is reached through NVMe multipath.
 disks="a 512 on ext4 true uring
@@ -26,26 +21,8 @@ c 512 off ext4 false uring
 d 4096 off xfs true uring
 e 512 on ext4 false blocking"
 
-if [ -z "${KERNEL_DEB:-}" ]; then
-    package=$(apt-cache depends linux-image-cloud-amd64 | awk '/Depends: linux-image/ { print $2; exit }')
-    (cd "$work" && apt-get download -qq "$package") || fail 1 "cannot download the kernel. Run apt-get update, or set KERNEL_DEB."
-    KERNEL_DEB=$(echo "$work"/*.deb)
-fi
-mkdir -p "$work/kernel" "$root"/{bin,dev,etc,proc,sys,tmp,disk}
-dpkg-deb --fsys-tarfile "$KERNEL_DEB" | tar -x -C "$work/kernel" --wildcards '*/vmlinuz-*' '*/kernel/fs/xfs/*' '*/kernel/lib/*'
-find "$work/kernel" \( -name 'libcrc32c.ko*' -o -name 'xfs.ko*' \) -exec cp {} "$root" \;
-find "$root" -name '*.xz' -exec xz -d {} +
-
-# add PROGRAM NAME: copies a program and its libraries into the guest.
-add() {
-    cp "$1" "$root/bin/$2"
-    for library in $(ldd "$1" 2>/dev/null | grep -o '/[^ ]*'); do cp --parents -L "$library" "$root"; done
-}
-add "$(command -v busybox)" busybox
-add "$1" tidelog
 [ $# -eq 1 ] || add "$2" io-tests
 echo "$disks" >"$root/disks"
-echo "127.0.0.1 localhost" >"$root/etc/hosts"
 echo "${CARGO_TARGET_DIR:-$(cd "$here/../.." && pwd)/target}/tmp" >"$root/test-dir"
 
 cat >"$root/init" <<'GUEST'
@@ -93,8 +70,6 @@ while read -r serial sector cache system polled backend; do
 done </disks
 poweroff -f
 GUEST
-chmod +x "$root/init"
-(cd "$root" && find . | cpio --quiet -o -H newc) >"$work/initrd"
 
 devices=(-device nvme-subsys,id=subsystem)
 while read -r serial sector cache system _; do
@@ -109,11 +84,7 @@ while read -r serial sector cache system _; do
         -device "nvme-ns,bus=nvme-$serial,drive=$serial,logical_block_size=$sector,physical_block_size=$sector,write-cache=$cache")
 done <<<"$disks"
 
-timeout --foreground 1200 qemu-system-x86_64 -accel tcg -cpu Westmere -smp 1 -m 2G -nodefaults -display none -no-reboot \
-    -kernel "$(find "$work/kernel" -name 'vmlinuz-*' -type f)" -initrd "$work/initrd" \
-    -append "console=ttyS0 quiet panic=-1 mitigations=off nvme.poll_queues=1" \
-    -serial "file:$work/console" -serial "file:$work/results" "${devices[@]}" </dev/null ||
-    { cat "$work/console"; fail 1 "QEMU failed, or the guest did not end within 20 minutes."; }
+run_guest nvme.poll_queues=1 -smp 1 "${devices[@]}"
 
 python3 - "$work/results" "$disks" $# <<'CHECK' || { cat "$work/console"; fail 1 "a check failed. The guest's output is above."; }
 import json, re, sys
