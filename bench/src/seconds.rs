@@ -13,7 +13,7 @@ pub(crate) const SECONDS_MAX: u64 = 3600;
 /// The most seconds of a worker that are not packed. A histogram takes 250 KiB, and a packed one a few.
 const OPEN_MAX: usize = 4;
 
-/// What became of a record.
+/// The outcome of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fate {
     /// It was acknowledged in the measured time.
@@ -35,7 +35,7 @@ impl Fate {
     }
 }
 
-/// The number of records of one second, by what became of them.
+/// The number of records of one second, by their outcomes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Counts {
     /// Records acknowledged in the measured time.

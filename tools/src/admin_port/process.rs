@@ -1,4 +1,4 @@
-//! What the node's process takes of its host. A figure that the system does not give is missing.
+//! The resources that the node's process uses. A figure that the system does not give is missing.
 
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::TimeValLike;
