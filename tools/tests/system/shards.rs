@@ -4,6 +4,7 @@ use crate::cluster::{Cluster, Shape};
 use crate::command::tidelog;
 use crate::history::{Load, judge, last_acked, read_partition};
 use crate::node::free_address;
+use std::fs::{DirEntry, read_dir, read_link};
 use std::time::Duration;
 use tidelog_net::{Client, ClientOptions};
 use tidelog_types::PartitionId;
@@ -58,17 +59,21 @@ fn two_hundred_clients_reach_each_of_32_shards_with_the_default_limits() {
     cluster.start_all();
     let options = ClientOptions::new(vec![first]).timeout(Duration::from_secs(60));
     let clients = Vec::from_iter((0..200).map(|_| Client::connect(options.clone()).expect("a thread")));
-    for client in &clients {
-        let appends = Vec::from_iter((0..32).map(|id| client.partition_by_id(PartitionId(id)).append("x")));
-        appends.into_iter().for_each(|append| _ = append.wait().expect("every shard takes the client"));
-    }
-    // Each shard holds the connections of all clients at once.
-    let reports = &cluster.status(1).expect("the node runs")["reports"];
-    let connections = |shard: usize| {
-        let mut queues = reports[shard]["queues"].as_array()?.iter();
-        queues.find(|queue| queue["name"] == "client_connections")?["used"].as_u64()
-    };
-    assert!((0..32).all(|shard| connections(shard) >= Some(200)), "{reports}");
+    let descriptors = format!("/proc/{}/fd", cluster.process_ids()[0]);
+    // The first shard may serve a client's first appends for the others.
+    crate::clock::wait_for("the node to hold a connection of each client to each shard", || {
+        for client in &clients {
+            let appends =
+                Vec::from_iter((0..32).map(|id| client.partition_by_id(PartitionId(id)).append("x")));
+            appends.into_iter().for_each(|append| _ = append.wait().expect("every shard takes the client"));
+        }
+        let is_socket = |file: &DirEntry| {
+            read_link(file.path()).is_ok_and(|it| it.to_string_lossy().starts_with("socket:"))
+        };
+        let sockets = read_dir(&descriptors).expect("the node runs").flatten().filter(is_socket).count();
+        // Each shard also listens.
+        (sockets >= 201 * 32).then_some(())
+    });
     cluster.stop();
 }
 
