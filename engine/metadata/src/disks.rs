@@ -79,15 +79,37 @@ pub struct Disk {
     pub report: DiskReport,
     /// The moves that have ended.
     pub moved: MovedBytes,
-    /// Whether the usage has passed `disk-high`, and has not yet fallen ten points below it.
-    pub is_crowded: bool,
+    /// Whether the usage has passed `disk-high` lately.
+    pub crowding: Crowding,
+}
+
+/// The state of a disk after its usage has passed `disk-high`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Crowding {
+    /// It has not passed the mark, or has fallen to two thirds of it since.
+    #[default]
+    None,
+    /// It has not yet fallen ten points below the mark, so replicas leave.
+    Crowded,
+    /// Enough replicas have left. Balancing brings none back, even if too many left because their sizes were out of date.
+    Relieved,
 }
 
 impl Disk {
     /// Judges the last report by the mark `disk-high`.
     pub(crate) fn judge(&mut self, high_percent: u8) {
-        let mark = if self.is_crowded { DiskMark::Relieved } else { DiskMark::High };
-        self.is_crowded = self.report.usage.used_percent > mark.percent(high_percent);
+        let is_above = |percent: u8| self.report.usage.used_percent > percent;
+        self.crowding = match self.crowding {
+            _ if is_above(high_percent) => Crowding::Crowded,
+            Crowding::Crowded if is_above(DiskMark::Relieved.percent(high_percent)) => Crowding::Crowded,
+            Crowding::Crowded | Crowding::Relieved if is_above(high_percent / 3 * 2) => Crowding::Relieved,
+            _ => Crowding::None,
+        };
+    }
+
+    /// Whether replicas leave the disk.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.crowding == Crowding::Crowded
     }
 }
 
@@ -142,7 +164,8 @@ impl<'a> Room<'a> {
 
     /// The disk of a node, and the moves that its report does not include.
     fn unreported(&self, node: NodeId) -> Option<(&Disk, MovedBytes)> {
-        let (disk, more) = (self.map.disk(node)?, self.under_way.get(&node).copied().unwrap_or_default());
+        let (disk, more) =
+            (self.map.nodes().disk(node)?, self.under_way.get(&node).copied().unwrap_or_default());
         let rest = |of: fn(MovedBytes) -> u64| {
             of(disk.moved).saturating_sub(of(disk.report.includes)).saturating_add(of(more))
         };
@@ -153,7 +176,8 @@ impl<'a> Room<'a> {
     /// before it has reported that.
     pub(crate) fn left(&self, node: NodeId, mark: DiskMark) -> Option<u64> {
         let (disk, moved) = self.unreported(node)?;
-        let usage = Some(disk.report.usage).filter(|usage| !usage.is_full)?;
+        let is_spared = mark == DiskMark::Balance && disk.crowding == Crowding::Relieved;
+        let usage = Some(disk.report.usage).filter(|usage| !usage.is_full && !is_spared)?;
         let points = mark.percent(self.map.settings().disk_high_percent).checked_sub(usage.used_percent)?;
         usage.part(points).checked_sub(moved.gained)
     }
@@ -161,11 +185,10 @@ impl<'a> Room<'a> {
     /// Whether more replicas must leave a node for the sake of its disk.
     pub(crate) fn must_shed(&self, node: NodeId) -> bool {
         let mark = DiskMark::Relieved.percent(self.map.settings().disk_high_percent);
-        self.unreported(node).is_some_and(
-            |(Disk { report: DiskReport { usage, .. }, is_crowded, .. }, moved)| {
-                *is_crowded && usage.part(usage.used_percent.saturating_sub(mark)) > moved.lost
-            },
-        )
+        self.unreported(node).is_some_and(|(disk, moved)| {
+            let usage = disk.report.usage;
+            disk.is_crowded() && usage.part(usage.used_percent.saturating_sub(mark)) > moved.lost
+        })
     }
 }
 

@@ -78,7 +78,7 @@ impl Forecast {
         let map = PartitionMap::of(self);
         let (room, nodes) =
             (Room::of(&map), || self.sites.keys().copied().filter(|it| map.takes_replicas(*it)));
-        let (hosts, mut confined) = (map.count_hosts(nodes()), BTreeMap::<NodeId, u64>::new());
+        let (hosts, mut confined) = (map.nodes().count_hosts(nodes()), BTreeMap::<NodeId, u64>::new());
         for (_, held) in map.all().filter(|(_, held)| held.members.voters.len() >= hosts) {
             for node in &held.members.voters {
                 let bytes = confined.entry(*node).or_default();
@@ -86,7 +86,7 @@ impl Forecast {
             }
         }
         let lacks = |(node, bytes): (NodeId, u64)| {
-            let siblings = nodes().filter(|other| map.share_host(node, *other));
+            let siblings = nodes().filter(|other| map.nodes().share_host(node, *other));
             let left = siblings
                 .map(|it| room.left(it, DiskMark::Refill).unwrap_or(0))
                 .reduce(u64::saturating_add)?;

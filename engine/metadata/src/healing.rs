@@ -137,17 +137,17 @@ pub fn standings_after(map: &PartitionMap, absent: &[NodeId]) -> Vec<(NodeId, St
         absent.iter().copied().filter(|node| heals && !map.is_gone(*node)).collect();
     let registered = map.register().iter().filter(|(_, it)| !it.left).map(|(node, _)| node);
     let nodes: BTreeSet<NodeId> = registered.chain(absent.iter().copied()).collect();
-    let is_missing = |node| absent.contains(&node) || map.standing(node).is_failed;
+    let is_missing = |node| absent.contains(&node) || map.nodes().standing(node).is_failed;
     let brake = match map.is_frozen() {
         true => Some(Brake::BalancingOff),
         false => is_outage(map, &nodes, is_missing).then_some(Brake::Outage),
     };
     let changed = |node: NodeId| {
-        let before = map.standing(node);
+        let before = map.nodes().standing(node);
         let after = before.after(map.settings().interval(), absent.contains(&node), brake);
         (after != before).then_some((node, after))
     };
-    let marked = map.nodes().map(|(node, _)| node).filter(|node| !nodes.contains(node));
+    let marked = map.nodes().iter().map(|(node, _)| node).filter(|node| !nodes.contains(node));
     nodes.iter().copied().chain(marked).filter_map(changed).collect()
 }
 
@@ -155,10 +155,11 @@ pub fn standings_after(map: &PartitionMap, absent: &[NodeId]) -> Vec<(NodeId, St
 fn is_outage(map: &PartitionMap, nodes: &BTreeSet<NodeId>, is_missing: impl Fn(NodeId) -> bool) -> bool {
     let missing = || nodes.iter().copied().filter(|node| is_missing(*node));
     let mut is_whole: BTreeMap<&str, bool> = BTreeMap::new();
-    for (zone, node) in nodes.iter().filter_map(|node| Some((map.zone(*node)?, *node))) {
+    for (zone, node) in nodes.iter().filter_map(|node| Some((map.nodes().zone(*node)?, *node))) {
         *is_whole.entry(zone).or_insert(true) &= is_missing(node);
     }
-    map.count_hosts(missing()) > 1 && (4 * missing().count() > nodes.len() || is_whole.values().any(|it| *it))
+    map.nodes().count_hosts(missing()) > 1
+        && (4 * missing().count() > nodes.len() || is_whole.values().any(|it| *it))
 }
 
 #[cfg(test)]
@@ -211,7 +212,7 @@ mod tests {
         for absent in [&[11, 12][..], &[1, 3, 5, 7]] {
             let mut map = map();
             assert_eq!(count(&mut map, 99, absent), []);
-            assert_eq!(map.standing(NodeId(absent[0])).brake, Some(Brake::Outage));
+            assert_eq!(map.nodes().standing(NodeId(absent[0])).brake, Some(Brake::Outage));
             assert_eq!(
                 (count(&mut map, 4, &absent[..1]), count(&mut map, 1, &absent[..1])),
                 (vec![], vec![absent[0]])

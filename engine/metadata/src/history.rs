@@ -147,6 +147,7 @@ mod tests {
     proptest! {
         /// However the ranges are merged, no dropped change is overlooked.
         #[test]
+        #[ignore = "a search: `.ci/long` runs it"]
         fn the_summary_has_every_dropped_change(keys in prop::collection::vec("[a-f]{1,6}", 0..900)) {
             let mut summary = DroppedChanges::default();
             for (version, key) in (1..).zip(&keys) {

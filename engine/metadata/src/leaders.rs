@@ -17,7 +17,9 @@ pub fn plan_leaders(
     sites: &BTreeMap<NodeId, PlacementNode>,
 ) -> Vec<(PartitionId, NodeId)> {
     let is_fit = |node: NodeId| {
-        sites.get(&node).is_some_and(|site| site.is_up) && map.takes_replicas(node) && !map.is_full(node)
+        sites.get(&node).is_some_and(|site| site.is_up)
+            && map.takes_replicas(node)
+            && !map.nodes().is_full(node)
     };
     let mut loads = Loads::new(map, sites.keys().copied(), |node| map.preferences(node));
     let mut changes = BTreeMap::new();

@@ -50,6 +50,7 @@ mod leases;
 mod loads;
 mod machines;
 mod map;
+mod nodes;
 mod order;
 mod pages;
 mod places;
@@ -67,7 +68,7 @@ pub use catalog::{
     FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, OrphanPartition, check_log_name,
 };
 pub use command::{Command, ITEMS_MAX, Outcome};
-pub use disks::{Disk, DiskMark, DiskReport, DiskUsage, MovedBytes, is_resized};
+pub use disks::{Crowding, Disk, DiskMark, DiskReport, DiskUsage, MovedBytes, is_resized};
 pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};
 pub use healing::{Brake, ClusterSettings, Standing, standings_after};
@@ -82,7 +83,8 @@ pub use leases::{
 };
 pub use loads::channels_of_a_shard;
 pub use machines::{MachineReport, Machines};
-pub use map::{Members, NodeEntry, PartitionMap, directory_tag};
+pub use map::{Members, PartitionMap, directory_tag};
+pub use nodes::{NodeEntry, NodeTable};
 pub use order::{Order, Reason};
 pub use plan::{MOVES_PER_NODE, PlacementNode, PlannedChange, plan};
 pub use query::{

@@ -69,8 +69,10 @@ impl Loads {
         nodes: impl IntoIterator<Item = NodeId>,
         counts: impl Fn(NodeId) -> Option<&'a ShardCounts>,
     ) -> Loads {
-        let share = |node| Some(map.disk(node)?.report.usage.total_bytes / u64::from(map.shards(node)));
-        let staying = map.nodes().map(|(node, _)| node).filter(|node| !map.leaves(*node));
+        let share = |node| {
+            Some(map.nodes().disk(node)?.report.usage.total_bytes / u64::from(map.nodes().shards(node)))
+        };
+        let staying = map.nodes().iter().map(|(node, _)| node).filter(|node| !map.leaves(*node));
         let mut shares: Vec<u64> = staying.filter_map(share).collect();
         shares.sort_unstable();
         let median = shares.get(shares.len() / 2).copied().unwrap_or(0);
@@ -79,7 +81,8 @@ impl Loads {
             Some(share) => (share / median.div_ceil(WEIGHT_MAX)).max(1),
             None => WEIGHT_MAX,
         };
-        let counts = |node| counts(node).cloned().unwrap_or_else(|| ShardCounts::new(map.shards(node)));
+        let counts =
+            |node| counts(node).cloned().unwrap_or_else(|| ShardCounts::new(map.nodes().shards(node)));
         Loads(nodes.into_iter().map(|node| (node, (weight(node), counts(node)))).collect())
     }
 

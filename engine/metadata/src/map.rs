@@ -19,13 +19,13 @@ use crate::healing::ClusterSettings;
 use crate::ids::{IdSource, PartitionIds, PartitionLifecycle};
 use crate::loads::ShardCounts;
 use crate::machines::{MachineReport, Machines};
+use crate::nodes::{NodeEntry, NodeTable};
 use crate::order::{Order, Reason};
 use crate::pages::PagedMap;
 use crate::plan::PlannedChange;
 use crate::query::{NodeView, PartitionView};
 use crate::register::{DirectoryStatement, Register};
 use crate::table::{PartitionEntry, PartitionTable};
-pub use nodes::NodeEntry;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::limits::{LEARNERS_MAX, PARTITIONS_MAX, VOTERS_MAX};
@@ -119,7 +119,7 @@ pub struct PartitionMap {
     ids: IdSource,
     orders: BTreeMap<PartitionId, Order>,
     /// No entry is the default.
-    nodes: BTreeMap<NodeId, NodeEntry>,
+    nodes: NodeTable,
     register: Register,
     /// Nodes that were admitted, and are no members of the core yet.
     joining: BTreeSet<NodeId>,
@@ -182,7 +182,7 @@ impl PartitionMap {
     /// Builds the table of these partitions for the shards that the nodes have now.
     fn count_by_shard(&mut self, partitions: PagedMap<PartitionEntry, PartitionId>) {
         self.table =
-            PartitionTable::of(partitions, self.nodes().map(|(node, entry)| (node, entry.site.shards)));
+            PartitionTable::of(partitions, self.nodes.iter().map(|(node, entry)| (node, entry.site.shards)));
     }
 
     /// Rebuilds a map from the answers in `told`. In it, every node is on its first data directory.
@@ -500,7 +500,7 @@ impl PartitionMap {
         if self.orders.get(&partition).is_some_and(|order| order.ends(&before, &members)) {
             self.orders.remove(&partition);
         }
-        self.count_moved(&before, &members, bytes);
+        self.nodes.count_moved(&before, &members, bytes);
         let moves = self.orders.contains_key(&partition);
         self.table.change(partition, |held| {
             (held.members, held.reported) = (members, true);
@@ -530,7 +530,7 @@ impl PartitionMap {
         if !held.reported
             || held.members.at != after
             || before != replaces
-            || self.new_host_mates(&held.members.voters, &voters).is_some()
+            || self.nodes.new_host_mates(&held.members.voters, &voters).is_some()
         {
             return false;
         }
@@ -618,11 +618,11 @@ impl PartitionMap {
                 "partition {partition} feeds a state machine, and node {to} runs none for it: start the program that has it there, or choose another node"
             ));
         }
-        if self.is_full(to) && !held.members.has(to) {
+        if self.nodes.is_full(to) && !held.members.has(to) {
             return refused(format!("the disk of node {to} is full: free space there first"));
         }
         let lacks_room =
-            self.disk(to).is_some() && Room::of(self).left(to, DiskMark::High) < Some(held.bytes);
+            self.nodes.disk(to).is_some() && Room::of(self).left(to, DiskMark::High) < Some(held.bytes);
         if lacks_room && !held.members.has(to) {
             return refused(format!(
                 "partition {partition} would fill the disk of node {to} above {} %: free space there, or raise the mark with `tidelog cluster set --disk-high`",
@@ -631,7 +631,7 @@ impl PartitionMap {
         }
         let voters =
             Vec::from_iter(held.members.voters.iter().copied().filter(|node| *node != from).chain([to]));
-        if let Some(mates) = self.new_host_mates(&held.members.voters, &voters) {
+        if let Some(mates) = self.nodes.new_host_mates(&held.members.voters, &voters) {
             return refused(format!("partition {partition} cannot have both: {mates}"));
         }
         let learners = held.members.learners.iter().copied().filter(|node| *node != to).collect();
@@ -665,10 +665,10 @@ mod tests {
     fn removals_of_unknown_ids_do_not_fill_the_map() {
         let mut map = map();
         crate::register::tests::set_zone(&mut map, NodeId(4), "a");
-        for node in (4..3 * nodes::NODES_MAX as u64).map(NodeId) {
+        for node in (4..3 * crate::nodes::NODES_MAX as u64).map(NodeId) {
             map.apply(Command::Remove { node, force: false });
             map.apply(Command::Left(node));
-            assert!(map.is_gone(node) && map.is_gone(NodeId(4)) && map.gone.len() <= nodes::NODES_MAX);
+            assert!(map.is_gone(node) && map.is_gone(NodeId(4)) && map.gone.len() <= crate::nodes::NODES_MAX);
         }
     }
 
@@ -820,7 +820,7 @@ mod tests {
             map.apply(Command::Report(vec![(partition, members(9, &[1, 2, 4], &[]))]));
         }
         map.apply(Command::Left(NodeId(3)));
-        assert!(map.is_gone(NodeId(3)) && map.node(NodeId(3)).is_none());
+        assert!(map.is_gone(NodeId(3)) && map.nodes().get(NodeId(3)).is_none());
         map.apply(crate::register::tests::admission(&map, NodeId(3), None));
         assert!(!map.is_gone(NodeId(3)) && map.joining().eq([NodeId(3)]));
     }
@@ -830,7 +830,7 @@ mod tests {
         let mut map = map();
         map.apply(Command::Remove { node: NodeId(3), force: false });
         map.apply(Command::Drain { node: NodeId(3), drained: false });
-        assert!(map.node(NodeId(3)).is_none(), "nothing is said of it any more");
+        assert!(map.nodes().get(NodeId(3)).is_none(), "nothing is said of it any more");
         assert!(matches!(map.apply(Command::Remove { node: NodeId(0), force: false }), Outcome::Refused(_)));
     }
 }

@@ -44,7 +44,7 @@ impl<'a> Places<'a> {
     /// Whether a node could vote beside the voters that stay: it is none of them, and on none of their hosts.
     pub(crate) fn is_apart(&self, vacancy: Vacancy<'_>, node: NodeId) -> bool {
         !vacancy.held.members.voters.contains(&node)
-            && !vacancy.staying().any(|other| self.map.share_host(node, other))
+            && !vacancy.staying().any(|other| self.map.nodes().share_host(node, other))
     }
 
     /// Whether a node is apart from the other voters, and has room or has the log already.
@@ -59,17 +59,18 @@ impl<'a> Places<'a> {
         let machines = &vacancy.held.machines;
         self.can_store(vacancy, node)
             && !vacancy.from.is_some_and(|from| machines.is_loss(from, node))
-            && !(machines.fed && self.map.standing(node).barred_ms > 0)
+            && !(machines.fed && self.map.nodes().standing(node).barred_ms > 0)
     }
 
     /// The number of pairs of voters that share a zone, after `to` has taken the place.
     pub(crate) fn zone_pairs(&self, vacancy: Vacancy<'_>, to: NodeId) -> usize {
-        self.map.zone_pairs(vacancy.voters_with(to))
+        self.map.nodes().zone_pairs(vacancy.voters_with(to))
     }
 
     /// Whether the voters would be spread over the zones at least as well as now.
     pub(crate) fn keeps_spread(&self, vacancy: Vacancy<'_>, to: NodeId) -> bool {
-        self.zone_pairs(vacancy, to) <= self.map.zone_pairs(vacancy.held.members.voters.iter().copied())
+        self.zone_pairs(vacancy, to)
+            <= self.map.nodes().zone_pairs(vacancy.held.members.voters.iter().copied())
     }
 
     /// The open nodes that could hold the replica. Healing takes none that would spread the voters less over the zones.

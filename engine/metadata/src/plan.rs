@@ -285,12 +285,14 @@ impl<'a> Planner<'a> {
                     || self.overfills(held, order, *node)
             };
             // A node may have stated another host since.
-            let joins_mates = map.new_host_mates(&held.members.voters, &order.to.voters).is_some();
+            let joins_mates = map.nodes().new_host_mates(&held.members.voters, &order.to.voters).is_some();
             let stuck = match order.reason {
                 Reason::Cancelled => false,
                 _ if joins_mates => true,
                 // Like any replica, a replacement waits for its node until the node is given up.
-                Reason::Replaced(node) => map.is_drained(node) && (!self.is_up(node) || map.is_full(node)),
+                Reason::Replaced(node) => {
+                    map.is_drained(node) && (!self.is_up(node) || map.nodes().is_full(node))
+                }
                 Reason::Surplus => {
                     let works = |node: &NodeId| self.can_acknowledge(&order.from, *node);
                     !held.has_spare_voters() || go.iter().any(works) && !order.to.voters.iter().all(works)
@@ -315,7 +317,7 @@ impl<'a> Planner<'a> {
     /// unless it holds up a drain that another node could help with.
     fn overfills(&self, held: &PartitionEntry, order: &Order, to: NodeId) -> bool {
         let map = self.map;
-        let Some(disk) = map.disk(to).filter(|_| !order.from.has(to)) else { return false };
+        let Some(disk) = map.nodes().disk(to).filter(|_| !order.from.has(to)) else { return false };
         let helps_drain = |from: &NodeId| {
             map.is_drained(*from) && self.places.all(needed(held, Some(*from))).any(|other| other != to)
         };
@@ -324,8 +326,8 @@ impl<'a> Planner<'a> {
             Reason::Load | Reason::Zones => {
                 usage.is_full || usage.used_percent > DiskMark::Refill.percent(high)
             }
-            Reason::Crowded(_) => usage.is_full || disk.is_crowded,
-            _ => (usage.is_full || disk.is_crowded) && order.from.voters.iter().any(helps_drain),
+            Reason::Crowded(_) => usage.is_full || disk.is_crowded(),
+            _ => (usage.is_full || disk.is_crowded()) && order.from.voters.iter().any(helps_drain),
         }
     }
 
@@ -394,7 +396,7 @@ impl<'a> Planner<'a> {
                 !map.is_drained(*node),
             );
             let rest = now.voters.iter().copied().filter(|other| other != node);
-            let spread = (Reverse(map.count_hosts(rest.clone())), map.zone_pairs(rest));
+            let spread = (Reverse(map.nodes().count_hosts(rest.clone())), map.nodes().zone_pairs(rest));
             (fitness, spread, Reverse(self.loads.of(self.loads.shard(*node, partition))))
         };
         if let Some(from) = now.voters.iter().copied().min_by_key(worth).filter(|node| self.has_time(*node)) {
@@ -405,7 +407,7 @@ impl<'a> Planner<'a> {
 
     /// Whether a drained node gives up its replica of a partition even if no other node takes it. Healing never does that.
     fn may_drop(&self, node: NodeId, held: &PartitionEntry) -> bool {
-        let forced = self.map.node(node).is_some_and(|entry| entry.forced);
+        let forced = self.map.nodes().get(node).is_some_and(|entry| entry.forced);
         let has_other_copy = |other: &NodeId| *other != node && !held.machines.is_plain(*other);
         held.can_spare(node) && !self.map.is_healed(node)
             || forced && held.members.voters.iter().any(has_other_copy)
@@ -417,7 +419,7 @@ impl<'a> Planner<'a> {
         let stays = |node: NodeId| {
             !self.map.is_drained(node)
                 || now.voters.contains(&node)
-                    && !self.map.is_full(node)
+                    && !self.map.nodes().is_full(node)
                     && !self.may_drop(node, held)
                     && self.places.fewest_pairs(needed(held, Some(node))).is_none()
         };
@@ -521,13 +523,13 @@ impl<'a> Planner<'a> {
     /// Moves a voter off a host that has another one, or out of a zone that has two more than another zone with a node for it.
     fn separate(&mut self) {
         let map = self.map;
-        if map.nodes().all(|(_, entry)| entry.site.zone.is_empty() && entry.site.host.is_empty()) {
+        if map.nodes().iter().all(|(_, entry)| entry.site.zone.is_empty() && entry.site.host.is_empty()) {
             return;
         }
         for (partition, held) in self.complete() {
             let voters = || held.members.voters.iter().copied();
-            let mut mates = voters().filter(|one| voters().any(|other| map.share_host(*one, other)));
-            let before = map.zone_pairs(voters());
+            let mut mates = voters().filter(|one| voters().any(|other| map.nodes().share_host(*one, other)));
+            let before = map.nodes().zone_pairs(voters());
             _ = mates
                 .any(|from| self.improve(partition, (needed(held, Some(from)), Reason::Hosts), |_, _| true))
                 || before > 0

@@ -428,7 +428,7 @@ pub(crate) fn answer(map: &PartitionMap, space: &Keys, leases: &Leases, query: &
             Answer::Accounts { accounts, next: next.map(|account| PrincipalId::of(&account.name)) }
         }
         Query::Growth => Answer::Growth(map.grown()),
-        Query::FullNodes => Answer::FullNodes(map.full().collect()),
+        Query::FullNodes => Answer::FullNodes(map.nodes().full().collect()),
         &Query::Partitions(first) => {
             let views = map.from(first).map(|(partition, held)| PartitionView {
                 partition,
@@ -447,7 +447,7 @@ pub(crate) fn answer(map: &PartitionMap, space: &Keys, leases: &Leases, query: &
             Answer::Partitions { version, partitions, next, frozen: map.is_frozen() }
         }
         &Query::Nodes(first) => {
-            let views = map.nodes().filter(|(node, _)| *node >= first).map(|(node, entry)| NodeView {
+            let views = map.nodes().iter().filter(|(node, _)| *node >= first).map(|(node, entry)| NodeView {
                 node,
                 site: entry.site.clone(),
                 drained: entry.drained,

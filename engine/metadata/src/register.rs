@@ -187,7 +187,7 @@ pub(crate) mod tests {
 
     /// Returns the command that `set_zone` applies.
     pub(crate) fn in_zone(map: &PartitionMap, node: NodeId, zone: &str) -> Command {
-        let site = map.node(node).map(|entry| entry.site.clone()).unwrap_or_default();
+        let site = map.nodes().get(node).map(|entry| entry.site.clone()).unwrap_or_default();
         at_site(map, node, Site { zone: zone.into(), ..site })
     }
 
@@ -229,7 +229,7 @@ pub(crate) mod tests {
         };
         assert_eq!(record(&mut map, stated(7, 5, 50)), None, "it is not admitted");
         assert!(admit(&mut map, stated(7, 5, 50), 0));
-        assert_eq!(map.zone(NODE), Some("a"), "the zone comes with the admission");
+        assert_eq!(map.nodes().zone(NODE), Some("a"), "the zone comes with the admission");
         assert_eq!(record(&mut map, stated(7, 6, 40)), Some((6, 40)), "the order of addresses is no matter");
         assert_eq!(record(&mut map, stated(7, 5, 50)), Some((6, 40)));
         assert_eq!(record(&mut map, stated(8, 9, 60)), Some((6, 40)));

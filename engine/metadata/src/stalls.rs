@@ -47,7 +47,7 @@ pub fn stalls(
         if let Some(order) = map.order(partition) {
             return match order.reason {
                 Reason::Replaced(node) if !is_up(node) => Some(Stall::Away(node)),
-                _ => order.moved().0.into_iter().find(|node| map.is_full(*node)).map(Stall::Full),
+                _ => order.moved().0.into_iter().find(|node| map.nodes().is_full(*node)).map(Stall::Full),
             };
         }
         let lost = now.all().find(|node| map.is_lost(now, *node) && !map.is_drained(*node));
@@ -61,8 +61,9 @@ pub fn stalls(
         let is_learner = |node: &NodeId| !map.is_drained(*node) && places.is_apart(vacancy(None), *node);
         let learners = || now.learners.iter().copied().filter(is_learner);
         let voters = || now.voters.iter().copied();
-        let mates = || voters().filter(|one| voters().any(|other| map.share_host(*one, other)));
-        let unhealed = || voters().find_map(|node| Some(Stall::Unhealed(node, map.standing(node).brake?)));
+        let mates = || voters().filter(|one| voters().any(|other| map.nodes().share_host(*one, other)));
+        let unhealed =
+            || voters().find_map(|node| Some(Stall::Unhealed(node, map.nodes().standing(node).brake?)));
         match (lost, leaver) {
             _ if !held.reported => lost.or(leaver).map(|_| Stall::Unreported),
             (Some(node), _) if !is_up(node) => Some(Stall::Away(node)),

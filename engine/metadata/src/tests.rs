@@ -211,6 +211,7 @@ fn versions_that_the_core_has_lost_are_not_given_again() {
 
 /// Regression: names that were used once filled the table for ever.
 #[test]
+#[ignore = "it takes long: `.ci/long` runs it"]
 fn free_resources_are_forgotten_when_there_is_no_room() {
     let mut log = Log::new();
     let Outcome::Granted { lease: kept, resource } = log.grant("kept", "a") else { panic!("not granted") };

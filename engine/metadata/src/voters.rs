@@ -78,12 +78,14 @@ pub fn next_core_members(
     let members: Vec<NodeId> =
         now.voters.iter().chain(&now.learners).filter(|node| !is_free(node)).copied().collect();
     let choose = |count: usize| choose(map, now, &members, presence, count);
-    let most = voters_of(map.count_hosts(members.iter().copied())).unwrap_or(now.voters.len());
+    let most = voters_of(map.nodes().count_hosts(members.iter().copied())).unwrap_or(now.voters.len());
     let mut voters = choose(most);
     if most == 5 && map.replication() < 5 {
         let three = choose(3);
-        let undrained = map.count_hosts(members.iter().copied().filter(|node| !map.is_drained(*node)));
-        let better = undrained < 5 || !map.survives_zone_loss(&voters) && map.survives_zone_loss(&three);
+        let undrained =
+            map.nodes().count_hosts(members.iter().copied().filter(|node| !map.is_drained(*node)));
+        let better = undrained < 5
+            || !map.nodes().survives_zone_loss(&voters) && map.nodes().survives_zone_loss(&three);
         // Fewer voters, of which one is down, would be one failure closer to a halt.
         if better && (now.voters.len() <= 3 || three.iter().all(is_here)) {
             voters = three;
@@ -107,21 +109,23 @@ fn choose(
 ) -> Vec<NodeId> {
     let is = |node: &NodeId, how| presence.get(node) == Some(&how);
     let votes = |node: &NodeId| now.voters.contains(node);
-    let can_begin =
-        |node: &NodeId| is(node, Presence::Here) && !map.is_full(*node) && !map.standing(*node).is_failed;
+    let can_begin = |node: &NodeId| {
+        is(node, Presence::Here) && !map.nodes().is_full(*node) && !map.nodes().standing(*node).is_failed
+    };
     let able = |node: &&NodeId| !is(node, Presence::Lost) && (votes(node) || can_begin(node));
     let mut voters: Vec<NodeId> = Vec::new();
     while voters.len() < count {
-        let mates = |node: &NodeId| voters.iter().filter(|other| map.share_host(*node, **other)).count();
+        let mates =
+            |node: &NodeId| voters.iter().filter(|other| map.nodes().share_host(*node, **other)).count();
         let cost = |node: &&NodeId| {
-            let zone_mates = map.zone_pairs(voters.iter().copied().chain([**node]));
+            let zone_mates = map.nodes().zone_pairs(voters.iter().copied().chain([**node]));
             let unfit = (mates(node), is(node, Presence::Silent), map.is_drained(**node));
             (unfit, zone_mates, !votes(node), !is(node, Presence::Here), **node)
         };
         // Voters that have come to one host by a change of `node.host` stay until other hosts can take their votes.
         let is_apart = |node: &&NodeId| {
             voters.iter().all(|other| {
-                other != *node && (votes(node) && votes(other) || !map.share_host(**node, *other))
+                other != *node && (votes(node) && votes(other) || !map.nodes().share_host(**node, *other))
             })
         };
         let best = members.iter().filter(able).filter(is_apart).min_by_key(cost);

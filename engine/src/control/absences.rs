@@ -37,7 +37,7 @@ impl AbsenceCounter {
         let absent = Vec::from_iter(std::mem::take(&mut self.absent));
         let changes = standings_after(map, &absent);
         for (node, _) in
-            changes.iter().filter(|(node, after)| after.is_failed && !map.standing(*node).is_failed)
+            changes.iter().filter(|(node, after)| after.is_failed && !map.nodes().standing(*node).is_failed)
         {
             tracing::warn!(%node, "the node was away for heal-after: its replicas move to other nodes");
         }

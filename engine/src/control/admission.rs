@@ -10,13 +10,13 @@
 use super::view::joined_node_in;
 use super::{ClusterNodes, ReplicaView};
 use crate::model::address_book::{AddressBook, DirectoryStatement};
+use crate::model::bootstrap::excess;
 use crate::model::transport::{DiscoveredNode, NotFound};
 use crate::request::{AdminReply, InvalidReason, Reply, RequestError, Response, UnavailableReason};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_consensus::JoinedNode;
-use tidelog_metadata::{Command, PartitionMap, channels_of_a_shard};
-use tidelog_types::limits::{CHANNELS_MAX, NODES_MAX};
+use tidelog_metadata::{Command, PartitionMap};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
 /// How long the answer of a node is used before it is asked again. A node that is emptied meanwhile has
@@ -116,7 +116,8 @@ impl Admission {
         }
         if found != joined_node_in(map, node) || !is_member && !joins || map.leaves(node) && !replace {
             let others = named.members().into_iter().chain(map.joining()).filter(|other| *other != node);
-            let shards = BTreeMap::from_iter(others.map(|other| (other, map.shards(other)))).into_values();
+            let shards =
+                BTreeMap::from_iter(others.map(|other| (other, map.nodes().shards(other)))).into_values();
             if let Some(why) = excess(&Vec::from_iter(shards.chain([stated.statement.site.shards.max(1)]))) {
                 return refused(false, format!("node {node} is not admitted: {why}"));
             }
@@ -127,8 +128,8 @@ impl Admission {
         // With an even number of voters, a vote is about to go to a learner.
         let has_its_role = named.is_voter(node)
             || named.voters().len() % 2 == 1
-            || map.is_full(node)
-            || named.voters().iter().any(|voter| map.share_host(node, *voter));
+            || map.nodes().is_full(node)
+            || named.voters().iter().any(|voter| map.nodes().share_host(node, *voter));
         match is_member && named.joined_node(node) == found && has_its_role && core.has_stable_members() {
             true => Ok(Reply::Admin(AdminReply::Reconfigured { position })),
             false => refused(
@@ -239,19 +240,6 @@ impl Admission {
     }
 }
 
-/// The reason why a cluster cannot have nodes with these numbers of shards, if there is one.
-fn excess(shards: &[u32]) -> Option<String> {
-    let channels = channels_of_a_shard(shards) as usize;
-    match shards.len() > NODES_MAX {
-        true => Some(format!("a cluster has at most {NODES_MAX} nodes. Stripe several drives under one node")),
-        false => (channels > CHANNELS_MAX).then(|| {
-            format!(
-                "a shard would need {channels} channels, and has at most {CHANNELS_MAX}. Choose a node.shards that has more in common with the other nodes' numbers"
-            )
-        }),
-    }
-}
-
 /// Checks the members that an operator wants for a partition, before its `leader` proposes them. `force` allows fewer
 /// voters than the partition's log asks for.
 ///
@@ -273,7 +261,7 @@ pub(crate) fn check_members(
             "partition {partition} would have fewer voters than its {replication} replicas. If that is meant, add --force"
         ));
     }
-    if let Some(mates) = map.and_then(|map| map.new_host_mates(now.voters(), voters)) {
+    if let Some(mates) = map.and_then(|map| map.nodes().new_host_mates(now.voters(), voters)) {
         return refused(format!("partition {partition} cannot have both as voters: {mates}"));
     }
     let all = || voters.iter().chain(learners).copied();
@@ -372,12 +360,5 @@ mod tests {
         let statement = tidelog_metadata::Statement { address: address.clone(), ..stated(3).statement };
         let found = DiscoveredNode { waits: Some(Incarnation(7)), statement };
         assert_eq!(ask(5100, Some(Ok(found.clone()))), Ok(found));
-    }
-
-    #[test]
-    fn a_cluster_has_bounds_for_its_nodes_and_for_the_channels_of_a_shard() {
-        assert_eq!((channels_of_a_shard(&[8; 96]), excess(&[64; NODES_MAX])), (95, None));
-        assert!(excess(&[1; NODES_MAX + 1]).unwrap().contains("at most 120 nodes"));
-        assert!(excess(&[&[8; 65][..], &[7]].concat()).unwrap().contains("520 channels"));
     }
 }

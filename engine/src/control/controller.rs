@@ -303,7 +303,8 @@ impl Controller {
         map: &PartitionMap,
         usage: DiskUsage,
     ) -> Option<Command> {
-        let report = self.holds_core.then(|| self.disk.for_core(now, usage, map.disk(self.own)))??;
+        let report =
+            self.holds_core.then(|| self.disk.for_core(now, usage, map.nodes().disk(self.own)))??;
         Some(Command::ReportDisk { node: self.own, report })
     }
 }

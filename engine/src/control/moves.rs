@@ -290,7 +290,7 @@ mod tests {
         assert!(first.refusals.is_empty() && early.refusals.is_empty() && due.changes.is_empty());
         cluster.apply(due.refusals);
         assert_eq!(cluster.map().order(P).unwrap().reason, Reason::Cancelled);
-        assert_eq!(cluster.map().standing(NodeId(4)).barred_ms, 3_600_000);
+        assert_eq!(cluster.map().nodes().standing(NodeId(4)).barred_ms, 3_600_000);
     }
 
     #[test]

@@ -237,7 +237,8 @@ fn record_statements(map: &PartitionMap, members: &Members, nodes: ClusterNodes<
 
 /// Returns the command that completes the removal or the admission of a node.
 fn finish_membership(map: &PartitionMap, members: &Members, initial_members: &[NodeId]) -> Option<Command> {
-    let left = map.nodes().find(|(node, entry)| entry.leaves && !members.has(*node) && !map.holds(*node));
+    let left =
+        map.nodes().iter().find(|(node, entry)| entry.leaves && !members.has(*node) && !map.holds(*node));
     let joined = map.joining().find(|node| members.has(*node));
     // The map remembers the nodes that have left. An id that no node ever had is only forgotten.
     let end = |node| match initial_members.contains(&node) || map.directory(node).is_some() {

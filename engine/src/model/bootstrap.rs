@@ -19,6 +19,8 @@
 
 use crate::model::address_book::{AddressBook, DirectoryStatement, Statement};
 use crate::model::openings::{Contradiction, WalOpening};
+use tidelog_metadata::channels_of_a_shard;
+use tidelog_types::limits::{CHANNELS_MAX, NODES_MAX};
 use tidelog_types::{ClusterId, Incarnation, NodeId};
 
 /// One voter of the cluster, as fixed at bootstrap.
@@ -329,6 +331,38 @@ impl Hello {
     }
 }
 
+/// The reason why a cluster cannot have nodes with these numbers of shards, if there is one.
+pub(crate) fn excess(shards: &[u32]) -> Option<String> {
+    let channels = channels_of_a_shard(shards) as usize;
+    match shards.len() > NODES_MAX {
+        true => Some(format!("a cluster has at most {NODES_MAX} nodes. Stripe several drives under one node")),
+        false => (channels > CHANNELS_MAX).then(|| {
+            format!(
+                "a shard would need {channels} channels, and has at most {CHANNELS_MAX}. Choose a node.shards that has more in common with the other nodes' numbers"
+            )
+        }),
+    }
+}
+
+/// The reason why a node with `shards` must not bootstrap a cluster with the `others`, if there is one.
+pub(crate) fn wrong_layout<'a>(
+    shards: u32,
+    others: impl Iterator<Item = &'a Hello> + Clone,
+) -> Option<String> {
+    // The core's first voters would fail together.
+    let named = others.clone().filter(|hello| !hello.host().is_empty());
+    let mates = named.clone().find_map(|one| {
+        let other = named.clone().find(|other| other.node > one.node && other.host() == one.host())?;
+        Some(format!(
+            "the initial members {} and {} are on the host {}. List one node of each host in [cluster] nodes",
+            one.node,
+            other.node,
+            one.host()
+        ))
+    });
+    mates.or_else(|| excess(&Vec::from_iter(others.map(|hello| hello.shard_count).chain([shards]))))
+}
+
 /// Checks the introduction of a node that an operator wants to admit. Returns its data directory, or `None` if it
 /// already belongs to a cluster.
 ///
@@ -505,5 +539,19 @@ mod tests {
         assert_eq!(judge(&initial_member, &nobody, &hello(2, 102, true)), Ok(HelloVerdict::Bootstrapping));
         let stranger = HelloRefused::Incarnation { node: NodeId(2) };
         assert_eq!(judge(&initial_member, &nobody, &hello(2, 22, true)), Err(stranger));
+    }
+
+    #[test]
+    fn a_cluster_has_bounds_for_its_nodes_and_for_the_channels_of_a_shard() {
+        assert_eq!((channels_of_a_shard(&[8; 96]), excess(&[64; NODES_MAX])), (95, None));
+        assert!(excess(&[1; NODES_MAX + 1]).unwrap().contains("at most 120 nodes"));
+        assert!(excess(&[&[8; 65][..], &[7]].concat()).unwrap().contains("520 channels"));
+    }
+
+    #[test]
+    fn no_cluster_is_bootstrapped_whose_shards_would_lack_channels() {
+        let others = vec![Hello { shard_count: 64, ..Hello::default() }; 9];
+        assert_eq!(wrong_layout(32, others.iter()), None);
+        assert!(wrong_layout(63, others.iter()).unwrap().contains("576 channels"));
     }
 }

@@ -15,7 +15,7 @@ use tidelog_types::limits::{PAGE_BYTES, PAYLOAD_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, PartitionId, Position};
 
 /// The version of the whole data directory: it rises when any format in the directory changes.
-const VERSION: u32 = 8;
+const VERSION: u32 = 9;
 const FORMAT: FileFormat = FileFormat { magic: *b"TIDELOGI", version: VERSION };
 /// Longest cluster name in bytes.
 pub const NAME_BYTES_MAX: usize = 256;

@@ -10,7 +10,7 @@ use crate::mailbox::inbox::Commands;
 use crate::mailbox::life_cycle::{LifeCycle, ServingStatus};
 use crate::mailbox::shared_view::SharedView;
 use crate::model::address_book::AddressBook;
-use crate::model::bootstrap::{BootstrapRecord, Hello, Member};
+use crate::model::bootstrap::{BootstrapRecord, Hello, Member, wrong_layout};
 use crate::model::error::Error;
 use crate::model::feature_level;
 use crate::model::identity::Identity;
@@ -337,19 +337,15 @@ impl Coordinator {
         let has_stated = |node| self.hellos.get(&node).is_some_and(|hello| hello.statement.is_some());
         if first
             && initial_members.filter(|n| *n != self.options.node).all(has_stated)
-            && self.host_mates().is_none()
+            && self.wrong_layout().is_none()
         {
             return self.bootstrap(io, shard);
         }
         Ok(())
     }
 
-    /// Two other initial members that are on one host. The core's first voters would then fail together.
-    fn host_mates(&self) -> Option<[&Hello; 2]> {
-        let named = || self.hellos.values().filter(|hello| !hello.host().is_empty());
-        named().find_map(|one| {
-            Some([one, named().find(|other| other.node > one.node && other.host() == one.host())?])
-        })
+    fn wrong_layout(&self) -> Option<String> {
+        wrong_layout(self.record.identity.shard_count, self.hellos.values())
     }
 
     /// Bootstraps the cluster. This node has the lowest id, and every other initial member has sent a hello without a
@@ -439,13 +435,8 @@ impl Coordinator {
         if !self.refusals.is_empty() {
             return Some(format!("the cluster is not bootstrapped yet; {}", refused()));
         }
-        if let Some([one, other]) = self.host_mates() {
-            return Some(format!(
-                "the cluster is not bootstrapped: the initial members {} and {} are on the host {}. List one node of each host in [cluster] nodes",
-                one.node,
-                other.node,
-                one.host()
-            ));
+        if let Some(why) = self.wrong_layout() {
+            return Some(format!("the cluster is not bootstrapped: {why}"));
         }
         let missing: Vec<String> = (self.options.nodes.iter())
             .filter(|(node, _)| *node != self.options.node && !self.hellos.contains_key(node))

@@ -178,7 +178,7 @@ pub(crate) fn check(
             false => members.member(node).and_then(|member| leader.copies.answer_of(member, now)),
         };
         let is_gone = copy.is_none() && !is_connected(node);
-        let marks = map.and_then(|map| map.node(node)).filter(|marks| marks.leaves);
+        let marks = map.and_then(|map| map.nodes().get(node)).filter(|marks| marks.leaves);
         let was_plain = is_gone && current.is_some_and(|(_, held)| held.machines.is_plain(node));
         let is_lost = copy.is_none() && current.is_some_and(|(map, held)| map.is_lost(&held.members, node));
         (!is_lost).then(|| MemberTransition {

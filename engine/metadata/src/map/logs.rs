@@ -200,14 +200,15 @@ impl PartitionMap {
         let staying = sites.iter().filter(|(node, _)| **node != NodeId(0) && !self.leaves(**node));
         let mark = DiskMark::Refill.percent(self.settings.disk_high_percent);
         staying.map(move |(&node, site)| {
-            let is_filled = self.disk(node).is_some_and(|disk| disk.report.usage.used_percent > mark);
-            (node, [!site.is_up, self.is_full(node), !self.takes_replicas(node), is_filled])
+            let is_filled = self.nodes.disk(node).is_some_and(|disk| disk.report.usage.used_percent > mark);
+            (node, [!site.is_up, self.nodes.is_full(node), !self.takes_replicas(node), is_filled])
         })
     }
 
     /// The number of hosts that may get new partitions.
     fn hosts(&self, sites: &PlacementNodes) -> u32 {
-        u32::try_from(self.count_hosts(self.candidates(sites).map(|(node, _)| node))).unwrap_or(u32::MAX)
+        u32::try_from(self.nodes.count_hosts(self.candidates(sites).map(|(node, _)| node)))
+            .unwrap_or(u32::MAX)
     }
 
     /// Chooses the initial replicas of a partition, the first leader first, and counts them. Each is on another host: on
@@ -223,11 +224,12 @@ impl PartitionMap {
         for _ in 0..replicas {
             let others = || chosen.iter().map(|(other, _)| *other);
             let is_apart =
-                |&(node, _): &(NodeId, U)| others().all(|it| it != node && !self.share_host(node, it));
+                |&(node, _): &(NodeId, U)| others().all(|it| it != node && !self.nodes.share_host(node, it));
             let cost = |&(node, unfit): &(NodeId, U)| {
                 let mates = self
+                    .nodes
                     .zone(node)
-                    .map_or(0, |zone| others().filter(|it| self.zone(*it) == Some(zone)).count());
+                    .map_or(0, |zone| others().filter(|it| self.nodes.zone(*it) == Some(zone)).count());
                 (unfit, mates, loads.with(node, partition), node)
             };
             let best = nodes.iter().copied().filter(is_apart).min_by_key(cost);

@@ -1,61 +1,30 @@
-//! The nodes in the partition map: their sites, their disks, their absences, and the marks that operators set.
+//! The commands that change the nodes of the partition map, and the part that each node may take.
 
-use super::{Members, PartitionMap};
+use super::PartitionMap;
 use crate::command::Outcome;
-use crate::disks::{Disk, DiskReport};
-use crate::healing::{BARRED_FOR, ClusterSettings, Standing, millis, standings_after};
+use crate::disks::DiskReport;
+use crate::healing::{BARRED_FOR, ClusterSettings, millis, standings_after};
+use crate::nodes::{NODES_MAX, NodeEntry, NodeTable};
 use crate::order::Reason;
-use crate::register::{DirectoryStatement, Register, RegisteredNode, Site, Statement};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use crate::register::{DirectoryStatement, Register, RegisteredNode, Statement};
 use tidelog_types::limits::{SHARDS_MAX, ZONE_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, PartitionId};
 
-/// The most nodes that have entries. Real clusters have fewer. The limit keeps made-up node ids from filling the state.
-pub(super) const NODES_MAX: usize = 1024;
-
-/// The map's entry for a node.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct NodeEntry {
-    /// Its zone, its host and its shards, as it has stated them.
-    pub site: Site,
-    /// Whether an operator has drained it of replicas and leaderships.
-    pub drained: bool,
-    /// Whether the node leaves the cluster once it holds no replicas.
-    pub leaves: bool,
-    /// Whether it leaves even if partitions then have too few replicas.
-    pub forced: bool,
-    /// Its absences and its maintenance.
-    pub standing: Standing,
-    /// Its disk, once it has reported that.
-    pub disk: Option<Disk>,
-}
-
 impl PartitionMap {
-    /// Returns the entry of a node.
-    pub fn node(&self, node: NodeId) -> Option<&NodeEntry> {
-        self.nodes.get(&node)
-    }
-
-    /// Returns all nodes that have entries, in ascending order.
-    pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &NodeEntry)> {
-        self.nodes.iter().map(|(node, entry)| (*node, entry))
-    }
-
-    /// The absences and the maintenance of a node.
-    pub fn standing(&self, node: NodeId) -> Standing {
-        self.node(node).map(|entry| entry.standing).unwrap_or_default()
+    /// The sites, disks and marks of the nodes.
+    pub fn nodes(&self) -> &NodeTable {
+        &self.nodes
     }
 
     /// Whether the node is drained, healed, leaving or gone, and so should hold nothing.
     pub fn is_drained(&self, node: NodeId) -> bool {
-        self.node(node).is_some_and(|entry| entry.drained || entry.leaves || self.has_given_up(entry))
+        self.nodes.get(node).is_some_and(|entry| entry.drained || entry.leaves || self.has_given_up(entry))
             || self.is_gone(node)
     }
 
     /// Whether the node counts as drained only because it was away.
     pub fn is_healed(&self, node: NodeId) -> bool {
-        self.node(node).is_some_and(|entry| !entry.drained && !entry.leaves && self.has_given_up(entry))
+        self.nodes.get(node).is_some_and(|entry| !entry.drained && !entry.leaves && self.has_given_up(entry))
     }
 
     fn has_given_up(&self, entry: &NodeEntry) -> bool {
@@ -64,12 +33,12 @@ impl PartitionMap {
 
     /// Whether the node may get replicas and votes: it is not drained, and has not failed lately.
     pub fn takes_replicas(&self, node: NodeId) -> bool {
-        !self.is_drained(node) && !self.standing(node).is_failed
+        !self.is_drained(node) && !self.nodes.standing(node).is_failed
     }
 
     /// Whether the node leaves the cluster, or has left it.
     pub fn leaves(&self, node: NodeId) -> bool {
-        self.node(node).is_some_and(|entry| entry.leaves) || self.is_gone(node)
+        self.nodes.get(node).is_some_and(|entry| entry.leaves) || self.is_gone(node)
     }
 
     /// Whether the node has left the cluster.
@@ -97,7 +66,7 @@ impl PartitionMap {
     /// The statement of a node, as it is recorded.
     pub fn statement(&self, node: NodeId) -> Option<Statement> {
         let RegisteredNode { number, address, key, .. } = self.register.get(node)?;
-        let site = self.node(node).map(|entry| entry.site.clone()).unwrap_or_default();
+        let site = self.nodes.get(node).map(|entry| entry.site.clone()).unwrap_or_default();
         Some(Statement { number: *number, address: address.clone(), site, key: *key })
     }
 
@@ -111,74 +80,7 @@ impl PartitionMap {
             .filter(|_| self.register.takes(node, incarnation, joined))
     }
 
-    /// The number of a node's shards. It is 1 until the node has stated it.
-    pub fn shards(&self, node: NodeId) -> u32 {
-        self.node(node).map_or(1, |entry| entry.site.shards.max(1))
-    }
-
-    /// The zone of a node, if it has one.
-    pub fn zone(&self, node: NodeId) -> Option<&str> {
-        self.node(node).map(|entry| &*entry.site.zone).filter(|zone| !zone.is_empty())
-    }
-
-    /// The host of a node, if it names one.
-    pub fn host(&self, node: NodeId) -> Option<&str> {
-        self.node(node).map(|entry| &*entry.site.host).filter(|host| !host.is_empty())
-    }
-
-    /// Whether two different nodes are on one host.
-    pub fn share_host(&self, one: NodeId, other: NodeId) -> bool {
-        one != other && self.host(one).is_some_and(|host| self.host(other) == Some(host))
-    }
-
-    /// The number of hosts of these nodes. A node that names none is a host of its own.
-    pub(crate) fn count_hosts(&self, nodes: impl Iterator<Item = NodeId>) -> usize {
-        BTreeSet::from_iter(nodes.map(|node| self.host(node).ok_or(node))).len()
-    }
-
-    /// Describes two of the voters `after` that are on one host, unless both are among the voters `before` (invariant 50).
-    pub fn new_host_mates(&self, before: &[NodeId], after: &[NodeId]) -> Option<String> {
-        after.iter().filter(|new| !before.contains(new)).find_map(|&new| {
-            let other = after.iter().find(|other| self.share_host(new, **other))?;
-            Some(format!("node {new} and node {other} are on the host {}", self.host(new)?))
-        })
-    }
-
-    /// For each of these nodes, how many of the nodes before it are in its zone. A node without a zone shares none.
-    fn zone_mates(&self, nodes: impl Iterator<Item = NodeId> + Clone) -> impl Iterator<Item = usize> {
-        let zones = nodes.filter_map(|node| self.zone(node));
-        zones
-            .clone()
-            .enumerate()
-            .map(move |(at, zone)| zones.clone().take(at).filter(|it| *it == zone).count())
-    }
-
-    /// Pairs of these nodes that share a zone. The number is lowest when the nodes are spread evenly over the zones.
-    pub(crate) fn zone_pairs(&self, nodes: impl Iterator<Item = NodeId> + Clone) -> usize {
-        self.zone_mates(nodes).sum()
-    }
-
-    /// Whether a majority of these voters is left without any one zone.
-    pub(crate) fn survives_zone_loss(&self, voters: &[NodeId]) -> bool {
-        2 * (self.zone_mates(voters.iter().copied()).max().unwrap_or(0) + 1) < voters.len()
-    }
-
-    // --- disks ---------------------------------------------------------------------------------------------
-
-    /// The disk of a node, once it has reported that.
-    pub fn disk(&self, node: NodeId) -> Option<&Disk> {
-        self.node(node)?.disk.as_ref()
-    }
-
-    /// Whether the disk of a node is full.
-    pub fn is_full(&self, node: NodeId) -> bool {
-        self.disk(node).is_some_and(|disk| disk.report.usage.is_full)
-    }
-
-    /// Nodes whose disks are full, in ascending order.
-    pub fn full(&self) -> impl Iterator<Item = NodeId> {
-        self.nodes.keys().copied().filter(|node| self.is_full(*node))
-    }
+    // --- commands: each returns whether the map changed ------------------------------------------------------
 
     pub(super) fn report_disk(&mut self, node: NodeId, report: DiskReport) -> bool {
         let high = self.settings.disk_high_percent;
@@ -193,30 +95,13 @@ impl PartitionMap {
         !self.is_gone(node) && self.mark(node, change) == Ok(true)
     }
 
-    /// Counts the bytes of a partition for its new voters, and for the members that it has lost.
-    pub(super) fn count_moved(&mut self, before: &Members, after: &Members, bytes: u64) {
-        for node in after.voters.iter().filter(|node| !before.voters.contains(node)) {
-            if let Some(Disk { moved, .. }) = self.nodes.get_mut(node).and_then(|entry| entry.disk.as_mut()) {
-                moved.gained = moved.gained.saturating_add(bytes);
-            }
-        }
-        for node in before.voters.iter().filter(|node| !after.has(**node)) {
-            if let Some(Disk { moved, .. }) = self.nodes.get_mut(node).and_then(|entry| entry.disk.as_mut()) {
-                moved.lost = moved.lost.saturating_add(bytes);
-            }
-        }
-    }
-
-    // --- commands: each returns whether the map changed ------------------------------------------------------
-
     pub(super) fn set(&mut self, heal_after_ms: Option<u64>, high: Option<u8>) -> Result<bool, Outcome> {
         let settings = ClusterSettings {
             heal_after_ms: heal_after_ms.unwrap_or(self.settings.heal_after_ms),
             disk_high_percent: high.unwrap_or(self.settings.disk_high_percent),
         };
         settings.check().map_err(Outcome::Refused)?;
-        let disks = self.nodes.values_mut().filter_map(|entry| entry.disk.as_mut());
-        disks.for_each(|disk| disk.judge(settings.disk_high_percent));
+        self.nodes.judge_disks(settings.disk_high_percent);
         Ok(std::mem::replace(&mut self.settings, settings) != settings)
     }
 
@@ -264,31 +149,18 @@ impl PartitionMap {
         self.cancel(partition)
     }
 
-    /// Changes a node's entry. An empty entry is dropped.
+    /// Changes a node's entry, and the counts that depend on its shards.
     pub(super) fn mark(
         &mut self,
         node: NodeId,
         change: impl FnOnce(&mut NodeEntry),
     ) -> Result<bool, Outcome> {
-        let before = self.nodes.get(&node).cloned().unwrap_or_default();
-        let mut after = before.clone();
-        change(&mut after);
-        if node == NodeId(0) {
-            return Err(Outcome::Refused("no node has the id 0".into()));
-        }
-        if after == NodeEntry::default() {
-            self.nodes.remove(&node);
-        } else if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&node) {
-            return Err(Outcome::Refused(format!(
-                "{NODES_MAX} nodes have entries, and there can be no more"
-            )));
-        } else {
-            self.nodes.insert(node, after.clone());
-        }
-        if before.site.shards.max(1) != after.site.shards.max(1) {
+        let shards = self.nodes.shards(node);
+        let differs = self.nodes.change(node, change)?;
+        if self.nodes.shards(node) != shards {
             self.count_by_shard(self.table.pages().clone());
         }
-        Ok(before != after)
+        Ok(differs)
     }
 
     /// Stores a node's data directory and statement.
@@ -345,7 +217,7 @@ impl PartitionMap {
 
     /// Records that a leaving node has left the core. Returns whether the map changed.
     pub(super) fn leave(&mut self, node: NodeId) -> bool {
-        let leaves = self.nodes.get(&node).is_some_and(|entry| entry.leaves);
+        let leaves = self.nodes.get(node).is_some_and(|entry| entry.leaves);
         // The node may have got a replica since the leader checked.
         if !leaves || self.holds(node) {
             return false;

@@ -95,7 +95,7 @@ impl Cluster {
     }
 
     fn clashes(&self) -> usize {
-        let zone = |node: &NodeId| self.map.zone(*node);
+        let zone = |node: &NodeId| self.map.nodes().zone(*node);
         let clash = |held: &PartitionEntry| {
             let zones: BTreeSet<_> = held.members.voters.iter().filter_map(zone).collect();
             held.members.voters.len() - zones.len()
@@ -359,7 +359,7 @@ proptest! {
                 let stays = held.members.voters.iter().any(|node| cluster.map.is_drained(*node));
                 prop_assert!(!stays || open.iter().all(|node| held.members.voters.contains(node)));
             }
-            if cluster.map.nodes().all(|(_, entry)| entry.site.zone.is_empty()) && open.len() >= replication {
+            if cluster.map.nodes().iter().all(|(_, entry)| entry.site.zone.is_empty()) && open.len() >= replication {
                 let loads = cluster.loads();
                 let loads: Vec<usize> = open.iter().map(|node| loads[node]).collect();
                 prop_assert!(loads.iter().max().unwrap() - loads.iter().min().unwrap() <= 1, "{:?}", loads);

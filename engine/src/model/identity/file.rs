@@ -310,7 +310,7 @@ mod tests {
     /// An intact page of a later version.
     fn later() -> [u8; PAGE_BYTES] {
         let mut page = sample().encode();
-        page[12] = 9;
+        page[12] = VERSION as u8 + 1;
         let crc = crc32c::crc32c(&page[12..]);
         page[8..12].copy_from_slice(&crc.to_le_bytes());
         page
@@ -371,7 +371,7 @@ mod tests {
             (later(), bad, IdentityCopy::First),
             (bad, later(), IdentityCopy::Second),
         ] {
-            let why = IdentityError::Version(9);
+            let why = IdentityError::Version(VERSION + 1);
             assert_eq!(IdentityFile::decode(&file(first, second)), Err(FileError::NotKnown { copy, why }));
         }
     }

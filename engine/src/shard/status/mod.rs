@@ -130,7 +130,8 @@ impl<'a> StatusView<'a> {
                 })
                 .collect()
         });
-        let standing = self.node.map.as_ref().map(|map| map.standing(self.options.node)).unwrap_or_default();
+        let standing =
+            self.node.map.as_ref().map(|map| map.nodes().standing(self.options.node)).unwrap_or_default();
         let mut status = filled!(NodeStatus {
             node: self.options.node,
             address: self

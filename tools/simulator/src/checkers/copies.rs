@@ -57,7 +57,7 @@ impl Checkers {
         };
         let is_from_dropped_replica = |node: NodeId| {
             let is_dropped =
-                map.node(node).is_some_and(|it| it.forced || it.leaves && !self.world.is_up(node.0));
+                map.nodes().get(node).is_some_and(|it| it.forced || it.leaves && !self.world.is_up(node.0));
             is_dropped || map.is_lost(&held.members, node)
         };
         let before = members

@@ -57,7 +57,7 @@ impl MapChecker {
         let core = node.process.as_ref().and_then(|process| process.shard().replica(PartitionId::CORE));
         // A host never changes its name here.
         let are_apart = |voters: &[NodeId]| {
-            let hosts = Vec::from_iter(voters.iter().filter_map(|node| map.host(*node)));
+            let hosts = Vec::from_iter(voters.iter().filter_map(|node| map.nodes().host(*node)));
             ensure(50, BTreeSet::from_iter(&hosts).len() == hosts.len(), || {
                 format!("two of the voters {voters:?} share a host")
             })

@@ -38,7 +38,8 @@ impl Run {
         loop {
             let why = match self.leading_map() {
                 Some(map) => {
-                    let has_room = |order: &Order| !order.moved().0.into_iter().any(|node| map.is_full(node));
+                    let has_room =
+                        |order: &Order| !order.moved().0.into_iter().any(|node| map.nodes().is_full(node));
                     let Some((partition, order)) = map.orders().find(|(_, order)| has_room(order)) else {
                         return Ok(());
                     };
@@ -83,7 +84,7 @@ impl Run {
     pub(super) fn rests(&mut self) -> Result<(), String> {
         let map = self.leading_map().ok_or("the core has no leader")?;
         let marked: Vec<NodeId> =
-            map.nodes().map(|(node, _)| node).filter(|node| !map.takes_replicas(*node)).collect();
+            map.nodes().iter().map(|(node, _)| node).filter(|node| !map.takes_replicas(*node)).collect();
         for node in &marked {
             self.workload.command_core(&Command::Drain { node: *node, drained: false });
         }
@@ -131,8 +132,9 @@ impl Run {
             }
         }
         // Balancing does not fill a small disk beyond its mark.
-        let has_room =
-            |node: &u64| map.disk(NodeId(*node)).is_none_or(|disk| disk.report.usage.used_percent < 50);
+        let has_room = |node: &u64| {
+            map.nodes().disk(NodeId(*node)).is_none_or(|disk| disk.report.usage.used_percent < 50)
+        };
         let is_level = |alike: &BTreeMap<u64, usize>| {
             let least = alike.iter().filter(|(node, _)| has_room(node)).map(|(_, load)| load).min();
             least.is_none_or(|least| alike.values().all(|load| *load <= least + 1))

@@ -40,7 +40,7 @@ impl Cluster {
         let used: u64 =
             self.map.all().filter(|(_, held)| held.members.has(node)).map(|(_, held)| held.bytes).sum();
         let (usage, includes) =
-            (DiskUsage::new(size, size, used + other), self.map.disk(node).unwrap().moved);
+            (DiskUsage::new(size, size, used + other), self.map.nodes().disk(node).unwrap().moved);
         self.map.apply(Command::ReportDisk { node, report: DiskReport { usage, includes } });
         usage.used_percent
     }
@@ -61,16 +61,17 @@ impl Cluster {
         let shards = || {
             self.sites
                 .keys()
-                .flat_map(|node| (0..self.map.shards(*node)).map(|shard| (*node, u64::from(shard))))
+                .flat_map(|node| (0..self.map.nodes().shards(*node)).map(|shard| (*node, u64::from(shard))))
         };
         let mut counts = BTreeMap::from_iter(shards().map(|shard| (shard, [0.0; 2])));
         for (id, held) in self.map.all() {
             assert!(
-                self.map.count_hosts(held.members.all()) == 3
+                self.map.nodes().count_hosts(held.members.all()) == 3
                     && held.members.voters.contains(&held.preferred)
             );
             for node in held.members.all() {
-                let count = counts.get_mut(&(node, id.get() % u64::from(self.map.shards(node)))).unwrap();
+                let count =
+                    counts.get_mut(&(node, id.get() % u64::from(self.map.nodes().shards(node)))).unwrap();
                 *count = [count[0] + 1.0, count[1] + f64::from(node == held.preferred)];
             }
         }
@@ -101,7 +102,17 @@ impl Cluster {
 /// Regression: six nodes of two shards used half of them, and twelve nodes of four a quarter.
 #[test]
 fn every_shard_gets_its_share_of_replicas_and_leaders_also_after_a_host_has_joined() {
-    for (nodes, per_host, shards) in [(6, 1, 2), (6, 2, 2), (12, 1, 4), (12, 3, 4), (96, 8, 8)] {
+    shares_are_level(&[(6, 1, 2), (6, 2, 2), (12, 1, 4), (12, 3, 4)]);
+}
+
+#[test]
+#[ignore = "it takes long: `.ci/long` runs it"]
+fn every_shard_of_twelve_large_hosts_gets_its_share() {
+    shares_are_level(&[(96, 8, 8)]);
+}
+
+fn shares_are_level(shapes: &[(u64, u64, u32)]) {
+    for &(nodes, per_host, shards) in shapes {
         let mut cluster = fleet(nodes, per_host, shards);
         cluster.create("a", (nodes + per_host) as u32 * shards * 7, 0);
         // A shard gets about 21 replicas.
@@ -195,7 +206,7 @@ fn voters_that_turn_out_to_share_a_host_are_separated() {
     cluster.settle();
     assert!(
         cluster.stalls().is_empty()
-            && cluster.map.all().all(|(_, held)| cluster.map.count_hosts(held.members.all()) == 3)
+            && cluster.map.all().all(|(_, held)| cluster.map.nodes().count_hosts(held.members.all()) == 3)
     );
 }
 
@@ -229,6 +240,17 @@ fn replicas_leave_a_disk_above_the_mark_and_do_not_come_back() {
     (2..=4).for_each(|node| _ = cluster.measure(node, 1000 * GIB, 470 * GIB));
     cluster.measure(1, 1000 * GIB, 700 * GIB);
     assert_eq!((cluster.settle(), cluster.stalls()), (0, vec![Stall::Crowded(NodeId(1))]));
+}
+
+/// Regression: too many replicas left, because their sizes were out of date, and balancing brought them back.
+#[test]
+fn a_relieved_disk_gets_replicas_back_only_when_it_has_become_much_emptier() {
+    let mut cluster = fleet(4, 1, 1);
+    cluster.create("a", 40, 10 * GIB);
+    cluster.measure(1, 1000 * GIB, 560 * GIB);
+    cluster.settle();
+    assert_eq!((cluster.measure(1, 1000 * GIB, 380 * GIB), cluster.settle()), (57, 0));
+    assert_eq!((cluster.measure(1, 1000 * GIB, 370 * GIB), cluster.settle()), (56, 11));
 }
 
 #[test]
