@@ -282,7 +282,7 @@ impl Shard {
         let until = io.clock().now.after(CLOSE_MAX);
         let mut unfinished = 0;
         if let Some(open) = self.state.open_mut() {
-            let closed = match open.replicas.may_save(&open.outbox, self.clock.now) {
+            let closed = match open.replicas.may_save(&open.outbox, &open.wal, self.clock.now) {
                 true => open.wal.close_saving(io, Some(until), &mut |id, out| open.replicas.save(id, out)),
                 false => open.wal.close_until(io, Some(until)),
             };

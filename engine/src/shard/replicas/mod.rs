@@ -689,7 +689,7 @@ impl Replicas {
         let ready_bytes = (cx.wal.is_ready() && may_wait).then(|| cx.wal.growing_bytes());
         if cx.returning.holds(cx.clock.now, ready_bytes) {
             // The batch is submitted in a later turn.
-        } else if self.may_save(cx.outbox, cx.clock.now) {
+        } else if self.may_save(cx.outbox, cx.wal, cx.clock.now) {
             cx.wal.flush_saving(cx.io, &mut |id, out| self.save(id, out));
         } else {
             cx.wal.flush(cx.io);
@@ -699,10 +699,11 @@ impl Replicas {
     }
 
     /// Whether a checkpoint may begin. Every replica's steps must be in the WAL. A lost origin counts as damage.
+    /// A disk that is short of space does not wait for repairs, because those wait for the space that checkpoints free.
     #[inline]
-    pub(super) fn may_save(&mut self, outbox: &Outbox, now: Monotonic) -> bool {
-        !self.damage_delay.holds(now, outbox.has_damage() || !self.dormant.is_empty())
-            && !outbox.has_blocked()
+    pub(super) fn may_save(&mut self, outbox: &Outbox, wal: &Wal, now: Monotonic) -> bool {
+        let awaits_repair = self.damage_delay.holds(now, outbox.has_damage() || !self.dormant.is_empty());
+        (!awaits_repair || wal.is_short_of_space()) && !outbox.has_blocked()
     }
 
     /// Appends a partition's state for a checkpoint.

@@ -71,6 +71,26 @@ fn damage_delays_checkpoints_by_a_minute_and_outlives_them() {
     assert!(!is_readable(&mut process) && process.ask(append_of("more".into())).unwrap().is_err());
 }
 
+/// Regression: a full disk freed nothing in the first minute after each start with damage.
+#[test]
+fn damage_delays_no_checkpoint_of_a_disk_that_is_short_of_space() {
+    let world = World::new(1);
+    let mut process = open(&world);
+    process.append(RECORD).unwrap();
+    let other = create(&mut process, LogId(7)).unwrap();
+    process.run_for(Duration::from_secs(1)).unwrap();
+    process.crash(&world);
+    let (path, at) = place(&world);
+    assert!(world.write_raw(1, path, at, b"T"));
+
+    let mut process = open(&world);
+    assert_eq!(load(&mut process, other), 0);
+    let needed = process.node.shard().wal().unwrap().needed_bytes();
+    world.set_capacity(1, Some(world.disk_used(1) + needed / 2));
+    process.run_for(Duration::from_secs(20)).unwrap();
+    assert!(process.node.shard().wal().unwrap().stats().checkpoints > 0);
+}
+
 #[test]
 fn an_entry_that_was_unreadable_for_a_while_is_read_again_after_a_restart() {
     for is_back in [true, false] {
