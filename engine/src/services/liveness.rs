@@ -15,6 +15,9 @@
 //! A shard that answers a peer's heartbeat in the second half of its own interval sends its own heartbeats with the
 //! answer. So the shards of a cluster synchronise, and an idle one wakes once in each interval.
 //!
+//! In a large cluster, most pairs of shards have no partition in common. A channel about which no replica has asked gets
+//! a heartbeat only about [`UNUSED_PART`] times in each time-out, and none for reads.
+//!
 //! A read at a leader waits for the answer to a heartbeat that was sent after the read arrived, so reads trigger extra
 //! heartbeats. While one is outstanding on a channel, no further one is sent for reads. The reads that arrive meanwhile
 //! share the next one, which is sent when the answer arrives. Otherwise each turn with reads would cost every node a
@@ -27,6 +30,7 @@
 
 use crate::model::options::Options;
 use crate::model::transport::{ENDED_MAX, LeaderMarks, MARKS_MAX, PeerShard, ShardHeartbeat};
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::{AnsweredHeartbeat, DiskState, LEASE_PROMISE_MAX};
@@ -40,6 +44,8 @@ const TIMES_PART: u32 = 4;
 /// After the interval divided by this number, reads send their heartbeat without waiting for the answer to an earlier
 /// one, because the peer may hang or be far away.
 const READS_PART: u32 = 8;
+/// The heartbeats on unused channels are at least the time-out divided by this number apart.
+const UNUSED_PART: u32 = 4;
 
 /// The lease settings of a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,6 +91,8 @@ pub(crate) struct LivenessChanges {
 /// The heartbeat state between this shard and one other.
 #[derive(Debug, Default)]
 struct PeerLiveness {
+    /// Whether a replica has asked about the peer since the channel came up. Leaders and followers ask about each other.
+    is_used: Cell<bool>,
     /// The last reported epoch of the peer's WAL, or `None` before its first heartbeat.
     opening: Option<u64>,
     /// The arrival time of the peer's last heartbeat, or `None` while they do not arrive.
@@ -130,6 +138,8 @@ pub(crate) struct Liveness {
     number: u64,
     /// The time at which the next heartbeats to all peers are due.
     next_at: Monotonic,
+    /// The time from which they include the unused channels again.
+    unused_from: Monotonic,
     /// Increases when a peer answers, connects or disconnects.
     version: u64,
     /// Whether replicas have asked for a message since the last [`Self::send`].
@@ -151,6 +161,7 @@ impl Liveness {
             pairs: Vec::new(),
             number: 0,
             next_at: Monotonic(0),
+            unused_from: Monotonic(0),
             version: 0,
             has_news: false,
             readers: Vec::new(),
@@ -189,9 +200,11 @@ impl Liveness {
         self.pairs.binary_search_by_key(&peer, |(peer, _)| *peer)
     }
 
-    /// The place in `pairs` of the connected shard of a node that holds a partition.
+    /// The place in `pairs` of the connected shard of a node that holds a partition. Its channel then counts as used.
     fn holder(&self, node: NodeId, partition: PartitionId) -> Option<usize> {
-        self.pairs.iter().position(|(peer, _)| peer.node == node && peer.holds(partition))
+        let at = self.pairs.iter().position(|(peer, _)| peer.node == node && peer.holds(partition))?;
+        self.pairs[at].1.is_used.set(true);
+        Some(at)
     }
 
     /// The nodes whose shards of a partition are connected.
@@ -211,7 +224,7 @@ impl Liveness {
 
     /// Requests an early heartbeat for the reads of this partition, which is then notified of the answers.
     pub(crate) fn want(&mut self, partition: PartitionId) {
-        self.pairs.iter_mut().for_each(|(_, pair)| pair.wanted = true);
+        self.pairs.iter_mut().for_each(|(_, pair)| pair.wanted |= pair.is_used.get());
         self.has_news = true;
         if self.readers.last() != Some(&partition) {
             self.readers.push(partition);
@@ -414,8 +427,13 @@ impl Liveness {
         if all {
             self.next_at = clock.now.after(interval);
         }
+        let unused_too = all && clock.now >= self.unused_from;
+        if unused_too {
+            self.unused_from = clock.now.after(self.timeout / UNUSED_PART);
+        }
         for (peer, pair) in &mut self.pairs {
-            let due = all || pair.reads_at(interval).is_some_and(|at| clock.now >= at);
+            let is_regular = all && (unused_too || pair.is_used.get() || pair.sent.is_empty());
+            let due = is_regular || pair.reads_at(interval).is_some_and(|at| clock.now >= at);
             if !due && pair.to_answer == 0 && pair.ended.is_empty() {
                 continue;
             }

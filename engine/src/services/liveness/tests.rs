@@ -34,7 +34,21 @@ fn send(liveness: &mut Liveness, ms: u64) -> Vec<ShardHeartbeat> {
 fn pair() -> Liveness {
     let mut liveness = Liveness::new(INTERVAL, TIMEOUT, None);
     liveness.connected(PEER);
+    assert!(liveness.is_connected(PEER.node, P));
     liveness
+}
+
+#[test]
+fn a_channel_without_common_replicas_gets_fewer_beats_and_none_for_reads() {
+    let mut liveness = Liveness::new(INTERVAL, TIMEOUT, None);
+    liveness.connected(PEER);
+    let times = |liveness: &mut Liveness, from: u64| {
+        Vec::from_iter((from..from + 70).filter(|ms| !send(liveness, *ms).is_empty()))
+    };
+    liveness.want(P);
+    assert_eq!(times(&mut liveness, 0), [0, 30, 60]);
+    assert!(!liveness.quiesces(PEER.node, P));
+    assert_eq!(times(&mut liveness, 70), [70, 80, 90, 100, 110, 120, 130]);
 }
 
 #[test]
