@@ -124,11 +124,10 @@ impl Health {
                 .filter(|wait| matches!(&*wait.kind, "leader" | "commit"))
                 .map(|wait| wait.waited_ms)
                 .max();
-            let (nodes, text) =
-                describe(partitions - served.len(), &unserved, "without a leader and a working majority");
+            let nodes = not_working(&unserved);
             let all_answer = !nodes.is_empty() && nodes.iter().all(|node| view.up.contains_key(node));
-            let text =
-                if all_answer { text.replace("; missing:", "; unable to take appends:") } else { text };
+            let text = name(partitions - served.len(), &unserved, "without a leader and a working majority")
+                + &blame(if all_answer { "unable to take appends" } else { "missing" }, &nodes);
             let found = Finding::new(Severity::Error, "unavailable", nodes, text, waited.unwrap_or(0));
             let advice = if all_answer {
                 "These nodes answer, so do not recover. The other findings say what they lack."
@@ -234,17 +233,27 @@ pub(crate) fn obstacle_to_stop(lines: &[NodeLine], nodes: &[NodeId]) -> Option<S
 
 /// Describes `all` partitions, of which some are known. Also returns their voters that do not work.
 fn describe(all: usize, known: &[&PartitionHealth<'_>], state: &str) -> (BTreeSet<NodeId>, String) {
-    let missing: BTreeSet<NodeId> =
-        known.iter().flat_map(|it| it.voters().filter(|node| !it.working.contains(node))).collect();
+    let missing = not_working(known);
+    let text = name(all, known, state) + &blame("missing", &missing);
+    (missing, text)
+}
+
+fn not_working(partitions: &[&PartitionHealth<'_>]) -> BTreeSet<NodeId> {
+    partitions.iter().flat_map(|it| it.voters().filter(|node| !it.working.contains(node))).collect()
+}
+
+fn blame(state: &str, nodes: &BTreeSet<NodeId>) -> String {
+    if nodes.is_empty() { String::new() } else { format!("; {state}: {}", nodes_text(nodes)) }
+}
+
+fn name(all: usize, known: &[&PartitionHealth<'_>], state: &str) -> String {
     let mut names = Vec::from_iter(known.iter().take(NAMED_MAX).map(|it| match &*it.status.log {
         "" => it.status.partition.to_string(),
         log => format!("{log}/{}", it.status.number),
     }));
     names.extend((known.len() > NAMED_MAX).then(|| "…".into()));
     names.extend((all > known.len()).then(|| format!("{} on no node that answers", all - known.len())));
-    let lacks =
-        if missing.is_empty() { String::new() } else { format!("; missing: {}", nodes_text(&missing)) };
-    (missing, format!("{} {state} ({}){lacks}", count(all as u64, "partition"), names.join(", ")))
+    format!("{} {state} ({})", count(all as u64, "partition"), names.join(", "))
 }
 
 pub(crate) fn nodes_text(nodes: &BTreeSet<NodeId>) -> String {
@@ -598,6 +607,16 @@ pub(crate) mod tests {
             [cluster(), leaderless, full].map(|lines| Health::of(&lines).serves()),
             [true, false, false]
         );
+    }
+
+    /// Regression: health advised a recovery, although the disks were only full.
+    #[test]
+    fn nodes_that_answer_are_not_called_missing() {
+        let mut lines = cluster();
+        lines.iter_mut().for_each(|line| suffer(line, SymptomKind::DiskFull, None));
+        let found = &Health::of(&lines).findings[0];
+        assert!(found.text.ends_with("unable to take appends: nodes 1, 2, 3"), "{found}");
+        assert!(found.advice.contains("do not recover"));
     }
 
     #[test]

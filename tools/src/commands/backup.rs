@@ -125,6 +125,8 @@ impl ClientArgs {
     }
 }
 
+const REPEAT: &str = "run the same command again: it goes on where it has stopped";
+
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         let failure = Failure::failed(&error);
@@ -136,7 +138,7 @@ impl From<Error> for Failure {
             Error::Damaged { .. } => failure.advise("`tidelog backup verify` shows which backups are whole"),
             Error::Refused(_) => failure,
             _ if matches!(error.refusal(), Some(RequestError::Invalid { .. })) => failure,
-            Error::Cluster { .. } => failure.advise("run the same command again: it goes on where it has stopped"),
+            Error::Cluster { .. } => failure.advise(REPEAT),
         }
     }
 }
@@ -154,7 +156,14 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
     let now = u64::try_from(clock::wall().as_millis()).unwrap_or(u64::MAX);
     let rate = args.rate.0.and_then(NonZeroU64::new);
     let created =
-        block_on(tidelog_backup::create(&client, &store, now, rate, &args.skip, &CopyProgress::new()))?;
+        block_on(tidelog_backup::create(&client, &store, now, rate, &args.skip, &CopyProgress::new()))
+            .map_err(|error| match error {
+                Error::Cluster { .. } if !matches!(error.refusal(), Some(RequestError::Invalid { .. })) => {
+                    Failure::failed(&error)
+                        .advise(format!("{REPEAT}. --skip leaves out a log that stays unreadable"))
+                }
+                _ => error.into(),
+            })?;
     for log in args.skip.iter().filter(|log| !created.left_out.contains(log)) {
         crate::logging::say(&format!(
             "warning: --skip {log} has no effect, because the cluster has no such log"

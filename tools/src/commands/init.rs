@@ -4,7 +4,8 @@ use crate::disk_space::DiskSpace;
 use crate::failure::{Exit, Failure};
 use crate::output::OutputArgs;
 use serde::Serialize;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use tidelog::config::Config;
 
 /// The file in a data directory that has the addresses of `init --join`, until the node is admitted.
@@ -49,7 +50,15 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     {
         return Err(Failure::failed(format!("the disk of {} is {trouble}", config.node.data_dir.display())));
     }
-    crate::owner::become_owner_of(crate::disk_space::nearest(&config.node.data_dir))?;
+    let nearest = crate::disk_space::nearest(&config.node.data_dir);
+    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+    if !config.node.host.is_empty() && device(nearest) == device(Path::new("/")) {
+        crate::logging::say(&format!(
+            "warning: {} is on the root file system. If its drive is not mounted, remove the directory, mount the drive, and run this again",
+            config.node.data_dir.display()
+        ));
+    }
+    crate::owner::become_owner_of(nearest)?;
     tidelog::init(&config).map_err(Failure::failed)?;
     if config.joins {
         let (path, lines) =

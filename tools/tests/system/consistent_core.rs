@@ -88,6 +88,7 @@ fn partitions_follow_nodes_that_come_and_go() {
     assert!(!nodes.contains(&json!(2)), "it has left: {nodes:?}");
 
     // No other node could hold the replicas, so only the leaderships move.
+    assert_eq!(forecast(&cluster, &["node", "drain", "4"])["replicas_kept"], 8);
     let drained = &cluster.done(&["node", "drain", "4"])[0];
     assert_eq!(
         (&drained["leads"], &drained["holds"], &drained["keeps"]),

@@ -190,8 +190,10 @@ fn is_blocked(members: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -
             is_asked && is_whole && (of.low_water..=of.last).contains(&damage.index)
         })
     };
+    // It has lost committed entries, so no election is worth waiting for.
+    let is_only_voter = |p: &PartitionStatus| p.voters.len() == 1 && p.outgoing.is_empty();
     replicas.iter().any(|(_, p)| p.damage.is_some())
-        && replicas.iter().all(|(_, p)| p.leaderless)
+        && replicas.iter().all(|(_, p)| p.leaderless || is_only_voter(p) && keeps(p).is_none())
         && !replicas.iter().any(|replica| can_lead(replica) || is_being_repaired(replica))
 }
 

@@ -141,6 +141,9 @@ fn the_newest_whole_log_goes_on() {
     assert_eq!(look(&[long.clone(), newer.clone()]), (Prospect::Recoverable, Some(2), 80, 75));
     assert_eq!(look(&[newer.clone(), damaged.clone()]), (Prospect::Recoverable, Some(2), 80, 95));
     assert_eq!(look(std::slice::from_ref(&damaged)).0, Prospect::Damaged);
+    let mut only = damaged.clone();
+    (only.partitions[0].voters, only.partitions[0].leaderless) = (ids(&[3]), false);
+    assert_eq!(look(&[only]).0, Prospect::Damaged, "a single node does not wait for an election");
     assert_eq!(look(&[long.clone(), newer.clone(), damaged]).0, Prospect::Waits);
     assert_eq!(look(&[long, node(2, Leader, (3, 80), 75, 0)]).0, Prospect::Works);
     // A replica that continues alone leads once the recovery's entry is durable.

@@ -31,6 +31,8 @@ struct ForecastSummary {
     event: &'static str,
     partitions_moved: u64,
     replicas_copied: u64,
+    /// The replicas that would stay on the drained nodes, because no other node could hold them.
+    replicas_kept: u64,
 }
 
 /// Asks the consistent core for the state of a cluster. `sites` has its nodes, and whether each is up.
@@ -59,9 +61,18 @@ pub(crate) fn show(
     });
     let sites = cluster.members()?.into_iter().map(NodeId).map(is_up).chain(admitted);
     let forecast = of(&cluster.client, sites).map_err(Failure::failed)?;
-    let moves = forecast.after(commands).map_err(Failure::failed)?;
-    let mut sum =
-        ForecastSummary { event: "dry_run", partitions_moved: moves.len() as u64, replicas_copied: 0 };
+    let is_drained = |node: &NodeId| commands.contains(&Command::Drain { node: *node, drained: true });
+    let drained = |members: &tidelog_metadata::Members| members.all().filter(is_drained).count() as u64;
+    let moves = forecast.after(commands.clone()).map_err(Failure::failed)?;
+    let held: u64 = forecast.partitions.iter().map(|view| drained(&view.members)).sum();
+    let replicas_kept =
+        moves.iter().fold(held, |kept, moved| kept + drained(&moved.to) - drained(&moved.from));
+    let mut sum = ForecastSummary {
+        event: "dry_run",
+        partitions_moved: moves.len() as u64,
+        replicas_copied: 0,
+        replicas_kept,
+    };
     let mut out = Printer::new();
     for moved in &moves {
         let (from, to) = (&moved.from, &moved.to);
@@ -82,10 +93,14 @@ pub(crate) fn show(
             ))?,
         }
     }
+    let kept = match replicas_kept {
+        0 => String::new(),
+        kept => format!(" {} would stay, because no other node could hold them.", count(kept, "replica")),
+    };
     match output.output {
         Output::Json => out.object(&sum)?,
         Output::Text => out.line(format!(
-            "dry run: {} would move, and {} would be copied. Nothing was changed",
+            "dry run: {} would move, and {} would be copied.{kept} Nothing was changed",
             count(sum.partitions_moved, "partition"),
             count(sum.replicas_copied, "replica")
         ))?,

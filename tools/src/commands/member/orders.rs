@@ -216,12 +216,15 @@ pub(super) fn add(args: &AddArgs) -> Result<Exit, Failure> {
             nodes.into_iter().flat_map(|node| admission(&cluster, node, false)),
         );
     }
+    let members = cluster.members()?;
     for (node, address) in nodes {
         let progress = watch.admin(|_| {}).add(node, address).wait().map_err(failure)?;
+        let state =
+            if members.contains(&node.get()) { "is a member already" } else { "has joined the cluster" };
         said(
             output,
             progress.version,
-            &format!("node {node} has joined the cluster, and gets its share of the partitions"),
+            &format!("node {node} {state}, and gets its share of the partitions"),
         )?;
     }
     Ok(Exit::Done)
