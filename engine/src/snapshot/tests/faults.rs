@@ -208,6 +208,7 @@ fn snapshot_beside_appends(process: &mut Process, acked: &mut Vec<u64>, counted:
 /// The WAL fails at each of its own writes while a snapshot is written. The job ends with it and its file does not
 /// count. The previous snapshot stays valid, and the next one is taken.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn the_log_fails_while_a_snapshot_is_under_way() {
     let (world, mut process, mut acked) = with_a_snapshot(10);
     let from = world.disk_ops(1);

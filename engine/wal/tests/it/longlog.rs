@@ -211,6 +211,7 @@ fn cold_segments_are_closed_and_opened_when_they_are_read() {
 
 /// Crashes at every operation of a script with all kinds of background work, and sometimes in the following opening.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn every_crash_point_of_a_long_log() {
     let options = busy_options();
     let boundaries = {

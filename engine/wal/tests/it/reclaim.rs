@@ -55,6 +55,7 @@ fn let_go(rig: &mut Rig, quiet: bool) {
 /// removed or recycled segment. That is not damage: an opening skips it and takes one that later batches name. If those
 /// are bad, it reports that and does not start with half a WAL.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn an_opening_passes_over_a_checkpoint_that_begins_in_what_was_given_back() {
     // Three cases for the checkpoint that the segment's first batch names: it is gone, its end and some chunks remain,
     // or its end and all chunks remain.

@@ -135,6 +135,7 @@ fn a_log_without_damage_has_no_findings() {
 }
 
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn a_flipped_byte_anywhere_is_found_and_nothing_stays_lost() {
     let options = scrubbed();
     let all = layout(&options);

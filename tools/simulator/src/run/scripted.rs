@@ -391,6 +391,7 @@ fn a_replica_that_was_left_behind_catches_up() {
 
 /// The nodes are updated one after the other, to a program with a level that only this test knows.
 #[test]
+#[ignore = "it takes long: `.ci/long` runs it"]
 fn a_cluster_uses_what_is_new_when_all_nodes_are_updated() {
     let mut stage = ScriptedRun::new(7);
     let levels = |stage: &ScriptedRun| {
@@ -472,6 +473,7 @@ fn a_log_begins_behind_a_base_in_one_step() {
 /// A follower with a state machine is left behind. It fetches a snapshot, although it is killed and its leader loses
 /// power meanwhile.
 #[test]
+#[ignore = "a search: `.ci/long` runs it"]
 fn a_state_machine_that_was_left_behind_gets_a_snapshot() {
     // A killed process resumes its download, so the snapshot must come in several pieces.
     let has_a_part =

@@ -9,10 +9,10 @@ fn options(seed: u64) -> SimOptions {
     SimOptions { seed, seconds: SECONDS, ..SimOptions::default() }
 }
 
-#[test]
-fn seeds_hold_every_invariant() {
+/// Runs the first seeds, which must all pass.
+fn campaign(seeds: u64) -> Summary {
     let (mut broken, mut traces) = (Vec::new(), std::collections::BTreeSet::new());
-    let summary = run_campaign(&options(0), 1..=12, 2, |report| {
+    let summary = run_campaign(&options(0), 1..=seeds, 2, |report| {
         broken.extend(
             report.failure.clone().map(|f| format!("seed {}: {}: {}", report.seed, f.message, f.replay)),
         );
@@ -20,7 +20,19 @@ fn seeds_hold_every_invariant() {
         true
     });
     assert!(broken.is_empty(), "{broken:#?}");
-    assert_eq!((summary.seeds, traces.len()), (12, 12), "each seed is another run");
+    assert_eq!((summary.seeds, traces.len() as u64), (seeds, seeds), "each seed is another run");
+    summary
+}
+
+#[test]
+fn seeds_hold_every_invariant() {
+    assert!(campaign(4).commits > 1_000);
+}
+
+#[test]
+#[ignore = "a search: `.ci/long` runs it"]
+fn twelve_seeds_reach_many_faults_and_rare_branches() {
+    let summary = campaign(12);
     assert!(summary.commits > 5_000 && summary.recoveries > 20 && summary.elections > 12, "{summary:?}");
     assert!(summary.faults.values().filter(|count| **count > 0).count() > 15, "{:?}", summary.faults);
     for branch in [Branch::TaskGivenBack, Branch::LeaseEndsWithKeys, Branch::WatchAnswerFull] {
