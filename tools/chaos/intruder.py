@@ -33,12 +33,13 @@ def requests(name, log, p, lease):
             *(order(0, p), order(3, p, 0), order(5, 1), order(6, p), order(9), order(7, p, 99, 1), plain(54, p), plain(55, p), order(4)),
             *(order(1, p, 0, 1, 1, 0, 1), order(2, 66, b'127.1.0.66:7100', 0), order(8, p, 1, 1, 99, 1, 1)),
             *(command(5, 1, 1), command(6, 1, 1), command(7, p), command(8, 1), command(9, p, 1, 2), command(23, 1)),
-            *(command(28, b'nothing', 0, 1, 8, b''), query(16, 0), operate(6, 9), tidelog.read(CORE, 1)),
+            *(command(28, b'nothing', 0, 1, 8, b''), command(40, 1, 1, 9000), command(41, 1, 0, 0), query(16, 0), operate(6, 9), tidelog.read(CORE, 1)),
         ],
         # The commands of the nodes.
         '': [
-            *(command(number, 0) for number in (0, 1, 4, 17, 18, 22, 27)),
-            *(command(2, 1), command(3, 66), command(19, 1, 1), command(20), command(21, 66, 1, 1, 1, b'127.1.0.66:7100', b'', 0, 0)),
+            *(command(number, 0) for number in (0, 1, 4, 17, 18, 22, 27, 33, 36, 37, 38)),
+            *(command(2, 1), command(3, 66), command(19, 1, 9, 9, 100, 1, 0, 0), command(20), command(34, 1, 0), command(39, p, 1, 1)),
+            command(21, 66, 1, 1, 1, b'127.1.0.66:7100', b'', b'', 1, 0, 0),
         ],
         ' '.join(ROLES) + ' elsewhere': [plain(46, p)],
         'observe': [plain(35), query(0, 0), query(1, 0), query(9), query(10, 1), query(14, 0), query(15, 0)],
