@@ -225,7 +225,8 @@ mod tests {
     fn healed_nodes_count_for_an_outage_until_they_are_removed() {
         let mut map = map();
         assert_eq!(count(&mut map, 15, &[1, 3, 5]).len(), 3);
-        assert_eq!(count(&mut map, 5, &[7]), [], "they have returned, and are not trusted yet");
+        assert_eq!(count(&mut map, 99, &[1, 3, 5, 7]), []);
+        assert_eq!(count(&mut map, 9, &[7]), [], "they have returned, and are not trusted yet");
         assert_eq!(count(&mut map, 99, &[1, 3, 5, 7]), []);
         map.apply(Command::Remove { node: NodeId(1), force: false });
         map.apply(Command::Left(NodeId(1)));
@@ -252,5 +253,10 @@ mod tests {
             map.apply(command);
             assert_eq!((count(&mut map, 0, &[]), count(&mut map, 99, &[1])), (vec![], vec![]));
         }
+        let mut map = map();
+        map.apply(Command::Freeze(true));
+        count(&mut map, 99, &[1]);
+        map.apply(Command::Freeze(false));
+        assert_eq!((count(&mut map, 4, &[1]), count(&mut map, 1, &[1])), (vec![], vec![1]), "it gets time");
     }
 }

@@ -121,11 +121,18 @@ fn writers_wait_while_the_disk_hangs() {
 /// Each opening takes a segment. A log that ends right after its opening must leave one for the next opening.
 #[test]
 fn a_full_disk_survives_short_lives() {
-    for (entry_bytes, votes) in
-        [(8000, 0), (8000, 20), (8000, 45), (25_000, 0), (3 * SEGMENT_BYTES as usize, 0)]
-    {
+    // The small disk has no spares for passes.
+    let (large, small) = (12 * SEGMENT_BYTES, 11 * SEGMENT_BYTES / 2);
+    for (capacity, entry_bytes, votes) in [
+        (large, 8000, 0),
+        (large, 8000, 20),
+        (large, 8000, 45),
+        (large, 25_000, 0),
+        (large, 3 * SEGMENT_BYTES as usize, 0),
+        (small, 25_000, 20),
+    ] {
         let mut rig = Rig::new(1);
-        rig.world.set_capacity(NODE, Some(12 * SEGMENT_BYTES));
+        rig.world.set_capacity(NODE, Some(capacity));
         rig.open().unwrap();
         while rig.append(1, &[entry_bytes]).is_ok() {
             rig.settle();
@@ -148,8 +155,12 @@ fn a_full_disk_survives_short_lives() {
     }
 }
 
-/// Fast writers can use up the prepared segments before the zeros of the next one find no space. Their batches are also
-/// large, so that the tail which an opening writes again is too much for compaction.
+/// The paths of the spare segments.
+fn spares(rig: &Rig) -> Vec<String> {
+    rig.world.files(NODE).into_iter().map(|(path, _)| path).filter(|path| path.contains("free-")).collect()
+}
+
+/// Fast writers could use up the prepared segments before the zeros of the next one find no space.
 #[test]
 fn a_disk_that_bursts_have_filled_survives_short_lives() {
     for (segment_bytes, segments, burst) in [(4 << 20, 6, 3), (8 << 20, 5, 12)] {
@@ -161,9 +172,28 @@ fn a_disk_that_bursts_have_filled_survives_short_lives() {
             rig.settle();
         }
         rig.settle();
+        assert!(!spares(&rig).is_empty(), "bursts of {burst} have taken the reserve");
         for life in 0..5 {
             rig.open().unwrap_or_else(|error| panic!("bursts of {burst}, life {life}: {error}"));
         }
         rig.recover("on a full disk");
     }
+}
+
+#[test]
+fn an_opening_on_a_full_disk_frees_a_segment_that_holds_only_a_large_tail() {
+    let mut rig = Rig::new(1);
+    rig.options.segment_bytes = 4 << 20;
+    rig.open().unwrap();
+    rig.rest(Duration::from_secs(1));
+    rig.append(1, &[100_000; 15]).unwrap();
+    // No later batch proves this one, so the opening writes it again.
+    while rig.unacknowledged() > 0 {
+        rig.rest(Duration::from_micros(100));
+    }
+    rig.kill();
+    spares(&rig).iter().skip(1).for_each(|path| assert!(rig.world.remove(NODE, path)));
+    rig.world.set_capacity(NODE, Some(rig.world.disk_used(NODE)));
+    rig.recover("on a full disk");
+    assert_eq!(spares(&rig).len(), 2);
 }
