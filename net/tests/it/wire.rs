@@ -225,7 +225,7 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
                     site: tidelog::internal::address_book::Site {
                         zone: "z".repeat(h[3] as usize % 65),
                         host: "h".repeat(h[2] as usize % 65),
-                        shards: h[1] as u32 % 65,
+                        shards: h[1] % 65,
                     },
                     key: None,
                 }),
