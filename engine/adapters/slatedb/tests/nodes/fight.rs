@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 use tokio::sync::mpsc;
 
 const MIB: u64 = 1 << 20;
-/// The most that a node's files may ever take.
-const DISK_BYTES_MAX: u64 = 160 * MIB;
+/// The most that a node's files may ever take: a dozen segments and `wal.budget`. Invariant 25 would allow three budgets.
+const DISK_BYTES_MAX: u64 = 256 * MIB;
 /// The bytes that a writer makes durable between two faults.
 const STRIDE_BYTES: u64 = 10 * MIB;
 

@@ -33,7 +33,7 @@ impl Nodes {
     pub(crate) fn start() -> Nodes {
         let (addresses, dir) = ([(); 3].map(|()| free_address()), TempDir::new().unwrap());
         let lines = "partitions = 1\n[retention]\nfollower_bytes = \"16MiB\"\n\
-                     [wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"8MiB\"\n";
+                     [wal]\nsegment_size = \"16MiB\"\nbudget = \"64MiB\"\nspare_segments = 1\ncheckpoint_every = \"8MiB\"\n";
         let shape = Shape {
             program: std::env::var_os("TIDELOG").expect("set TIDELOG to the program tidelog").into(),
             adjust: |_| (),
