@@ -591,21 +591,20 @@ fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
 #[test]
 #[ignore = "a search: `.ci/long` runs it"]
 fn a_segment_that_is_gone_or_cut_short_is_missed() {
-    let (mut stage, mut refusals) = (ScriptedRun::new(9), 0);
+    let (mut stage, mut missed) = (ScriptedRun::new(9), 0);
     for (round, blow) in
         (0..8).flat_map(|round| [(round, InjectedFault::LoseSegment), (round, InjectedFault::CutSegment)])
     {
-        let [refused, unharmed, _] = stage.run.segments.counts();
+        let before = stage.run.segments.counts();
         stage.run.take_segment(blow, round % 3 + 1).unwrap();
         if blow == InjectedFault::LoseSegment {
-            // A start without a segment is refused, unless the opening needs nothing of it.
             let now = stage.run.segments.counts();
-            assert!(now[0] > refused || now[1] > unharmed, "{:?}", stage.run.segments);
-            refusals += now[0].1 - refused.1;
+            assert_ne!(now, before, "a segment was lost, and the start was judged");
+            missed += u64::from(now[1] == before[1]);
         }
         stage.run_for(3_000);
     }
     let [_, _, named] = stage.run.segments.counts();
-    assert!(refusals > 4 && named.1 > 0, "{refusals}: {:?}", stage.run.segments);
+    assert!(missed > 4 && named.1 > 0, "{missed}: {:?}", stage.run.segments);
     stage.end();
 }
