@@ -21,6 +21,8 @@ pub(crate) struct CoreMachine {
     redo: Vec<(Position, Vec<u8>)>,
     redo_bytes: usize,
     result: Vec<u8>,
+    /// The last entry that frees space, or that may do so because it came in a snapshot.
+    last_deletion: Index,
     /// See [`crate::model::options::Options::core_fault`].
     fault: Option<fn(&[u8])>,
 }
@@ -34,12 +36,17 @@ impl CoreMachine {
             redo: Vec::new(),
             redo_bytes: 0,
             result: Vec::new(),
+            last_deletion: Index::ZERO,
             fault,
         }
     }
 
     pub(crate) fn core(&self) -> &Core {
         &self.core
+    }
+
+    pub(super) fn last_deletion(&self) -> Index {
+        self.last_deletion
     }
 
     /// Records that the entries from `first` up to the next applied entry are skipped.
@@ -81,6 +88,9 @@ impl CoreMachine {
                 words(&*panic)
             )));
         }
+        if Command::frees_space(command) {
+            self.last_deletion = at.index;
+        }
         self.redo.push((at, command.to_vec()));
         self.redo_bytes += command.len();
         if self.redo.len() >= REDO_MAX || self.redo_bytes >= REDO_BYTES_MAX {
@@ -111,8 +121,9 @@ impl StateMachine for CoreMachine {
         Ok(Box::new(self.core.save()))
     }
 
-    fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> Result<()> {
+    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
         self.core.restore(snapshot)?;
+        self.last_deletion = at.position.index;
         self.take_checkpoint();
         Ok(())
     }

@@ -5,11 +5,16 @@
 //! counts each one against the shard's [`FullDiskBudget`](crate::services::FullDiskBudget).
 
 use super::Context;
+use super::core_machine::CoreMachine;
 use super::log_writer::{LogWriter, fitting};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::request::{BusyReason, Request, RequestError, Write};
+use tidelog_consensus::{Append, Log};
 use tidelog_metadata::Command;
 use tidelog_types::{EntryMeta, PartitionId, RecordKind, record};
+
+/// The most bytes of entries that a full follower is asked to take on its way to a deletion.
+const APPROACH_BYTES_MAX: u64 = 2 << 20;
 
 /// Returns the size of a request's payload, if the request is a step in a deletion.
 #[cold]
@@ -31,10 +36,32 @@ pub(super) fn admit(cx: &mut Context<'_>, writer: &LogWriter, bytes: usize) -> R
     Ok(())
 }
 
-/// Returns how many of a leader's entries a follower with a full disk takes: those up to the last deletion that fits `room`.
-pub(super) fn up_to_deletion(id: PartitionId, records: &[u8], metas: &[EntryMeta], room: usize) -> usize {
+/// Whether a leader's append leads to a committed deletion. A follower that filled up before the others lacks the entries in
+/// between, and these may take many messages.
+#[cold]
+pub(super) fn lies_ahead(machine: Option<&CoreMachine>, log: &Log, append: &Append) -> bool {
+    let first = append.prev.index.next();
+    machine.map(CoreMachine::last_deletion).is_some_and(|deletion| {
+        append.count > 0
+            && first <= deletion
+            && log.bytes_from(first).saturating_sub(log.bytes_from(deletion.next())) <= APPROACH_BYTES_MAX
+    })
+}
+
+/// Returns how many of a leader's entries a follower with a full disk takes: those up to the last deletion that fits `room`, or
+/// all that fit if the leader has `announced` a deletion.
+pub(super) fn up_to_deletion(
+    id: PartitionId,
+    records: &[u8],
+    metas: &[EntryMeta],
+    announced: bool,
+    room: usize,
+) -> usize {
     if id != PartitionId::CORE {
         return 0;
+    }
+    if announced {
+        return fitting(metas, room).0;
     }
     let entries = (1..=fitting(metas, room).0).zip(record::records(records).map_while(Result::ok));
     let deletions = entries

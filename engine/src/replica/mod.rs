@@ -720,9 +720,13 @@ impl PartitionReplica {
 
     /// The state of the core. `None` if this is a replica of another partition, or the state is being restored.
     pub(crate) fn core(&self) -> Option<&Core> {
+        self.core_machine().map(CoreMachine::core)
+    }
+
+    fn core_machine(&self) -> Option<&CoreMachine> {
         let machine: &dyn Any =
             self.applier.machine().filter(|_| !self.applier.is_unavailable())?.on_shard()?;
-        machine.downcast_ref::<CoreMachine>().map(CoreMachine::core)
+        machine.downcast_ref()
     }
 
     pub(crate) fn stall(&self) -> Option<&CoreStall> {

@@ -186,8 +186,13 @@ impl PartitionReplica {
         let PeerBody::Raft(Message::Free(FreeMessage::Append(mut append))) = body.clone() else { return };
         let room = cx.wal.room_to_log_start();
         let leading = self.retainer.up_to_log_start(self.view(), metas, append.frees, room);
-        let count =
-            reserved.count().max(leading).max(deletions::up_to_deletion(self.id, &records, metas, room));
+        let count = reserved.count().max(leading).max(deletions::up_to_deletion(
+            self.id,
+            &records,
+            metas,
+            append.frees,
+            room,
+        ));
         let bytes = metas.iter().take(count).map(|meta| meta.record_bytes as usize).sum();
         // A message whose count differs from the entries that it carries is malformed, so no part of it is taken.
         if count == 0 || self.writer.is_blocked() || append.count != metas.len() as u64 {
@@ -284,7 +289,10 @@ impl PartitionReplica {
                 }
                 carried.as_ref().map(|run| (run.last, run.bytes as u64))
             });
-            let Some(append) = append else { continue };
+            let Some(mut append) = append else { continue };
+            if id == PartitionId::CORE {
+                append.frees |= deletions::lies_ahead(self.core_machine(), self.replica.log(), &append);
+            }
             let last = append.prev.index.plus(append.count);
             let records = match carried {
                 Some(run) => {

@@ -339,6 +339,37 @@ fn freed_although_every_disk_is_full(free: fn(&Scenario, &Client, &Log)) {
     }
 }
 
+/// Regression: the follower dropped every message of the core that did not hold the deletion itself.
+#[test]
+fn a_follower_that_filled_up_long_before_a_deletion_gets_its_space_back() {
+    scenario(|s| {
+        let client = s.client();
+        let log = create(s, &client, LogOptions::until_trimmed());
+        let (id, text) = (log.partition(0).id(), "x".repeat(50_000));
+        let append = || s.wait(client.append_with(id, AppendOptions::new(), &text)).unwrap();
+        (0..60).for_each(|_| _ = append());
+        let leaders = [s.leader(CORE), s.leader(id)];
+        let full = s.nodes().into_iter().find(|node| !leaders.contains(node)).unwrap();
+        s.world.set_capacity(full, Some(s.world.disk_used(full)));
+        let is_full = || {
+            let run = s.run.borrow();
+            run.cluster.nodes[&full].process.as_ref().unwrap().shard().wal().is_some_and(|wal| wal.is_full())
+        };
+        assert!((0..500).any(|_| {
+            append();
+            is_full()
+        }));
+        // The entries of the core lie in several files, and have left the tail cache.
+        for key in ["a", "b", "c"] {
+            s.wait(client.core().put(key, "1")).unwrap();
+            (0..60).for_each(|_| _ = append());
+        }
+        delete(s, &client, &log);
+        s.until(PATIENCE, "space is back", || !is_full());
+        s.world.set_capacity(full, None);
+    });
+}
+
 #[test]
 fn the_retention_in_a_node_s_file_removes_nothing() {
     scenario(|s| {
