@@ -403,7 +403,8 @@ fn looking_at_logs_under_load() {
         let (one, other) = (&dirs[look % dirs.len()], &dirs[(look + 1) % dirs.len()]);
         let verdict = tidelog(&["wal", "verify", one, "--output", "json"]);
         assert_eq!((verdict.code, verdict.stderr.as_str()), (0, ""), "look {look}: {verdict:?}");
-        assert!(verdict.json()[0]["records"].as_u64() > Some(200), "{verdict:?}");
+        // The four appends in flight may share an entry.
+        assert!(verdict.json()[0]["records"].as_u64() > Some(200 / 4), "{verdict:?}");
         let diff = tidelog(&["wal", "diff", one, other, "--output", "json"]);
         assert_eq!(diff.code, 0, "look {look}: {diff:?}");
         assert!(diff.json()[0]["partitions"][0]["same_entries"].as_u64() > Some(0), "{diff:?}");

@@ -135,15 +135,15 @@ impl Aimed {
     fn nothing_changed_is_served(&self) {
         let said = self.cluster.tidelog("read", &["--node", &HIT.to_string()]);
         let places: BTreeMap<u64, &str> =
-            self.told.iter().filter_map(|one| Some((one.index?, one.payload.as_str()))).collect();
+            self.told.iter().filter_map(|one| Some((one.offset?, one.payload.as_str()))).collect();
         use base64::Engine as _;
         for line in said.stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
-            let (Some(index), Some(payload)) = (line["index"].as_u64(), line["payload"].as_str()) else {
+            let (Some(offset), Some(payload)) = (line["offset"].as_u64(), line["payload"].as_str()) else {
                 continue;
             };
             let payload = base64::engine::general_purpose::STANDARD.decode(payload).expect("base64");
-            if let Some(right) = places.get(&index) {
-                assert!(payload == right.as_bytes(), "index {index} was served changed");
+            if let Some(right) = places.get(&offset) {
+                assert!(payload == right.as_bytes(), "offset {offset} was served changed");
             }
         }
     }
