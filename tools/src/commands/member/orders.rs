@@ -195,8 +195,14 @@ fn admission(cluster: &MembersClient<'_>, (node, address): (NodeId, Address), jo
     let statement = Statement { number: 1, address, site, key: None };
     let stated = DirectoryStatement { node, incarnation: Incarnation(1), joined, statement };
     let size = free.unwrap_or(u64::MAX).saturating_add(status.disk_log_bytes);
-    let report =
-        DiskReport { usage: DiskUsage::new(size, size, status.disk_needed_bytes), ..DiskReport::default() };
+    // Its weight follows its whole file system, which it does not tell. Other files are taken to fill as little as on any member.
+    let members = cluster.client.consistent_core().nodes().wait().unwrap_or_default();
+    let usages = members.iter().filter_map(|member| Some(member.disk?.report.usage));
+    let others = usages.map(|usage| usage.total_bytes.saturating_sub(usage.size_bytes)).min().unwrap_or(0);
+    let report = DiskReport {
+        usage: DiskUsage::new(size.saturating_add(others), size, status.disk_needed_bytes),
+        ..DiskReport::default()
+    };
     [Command::Admit { stated, replaces: None }, Command::ReportDisk { node, report }]
 }
 
