@@ -101,7 +101,9 @@ fn partitions_follow_nodes_that_come_and_go() {
         .refused(1, &["no other node could take over"]);
     cluster.done(&["node", "undrain", "3"]);
     cluster.done(&["node", "undrain", "4"]);
-    cluster.command(&["member", "remove", "4"]).refused(1, &["only 2 nodes could hold them", "--force"]);
+    cluster
+        .command(&["member", "remove", "4"])
+        .refused(1, &["only 2 nodes on different hosts could hold them", "--force"]);
 
     partition.append("after").wait().expect("the client finds the others");
     load.wait_acked(100);
