@@ -63,7 +63,6 @@ fn look(data: &Path) -> Option<Targets> {
         targets.entry(kind).or_default().push(target);
     }
     let lines = said.json();
-    let mut batch = None;
     let mut epoch_before = None;
     let mut last_batch: Option<(PathBuf, u64)> = None;
     let (mut segment_end, mut next_offset, mut unnamed) = (0, 0, Vec::new());
@@ -108,11 +107,12 @@ fn look(data: &Path) -> Option<Targets> {
                     }
                 }
                 last_batch = Some((file(), at));
-                batch = Some(at);
             }
             "record" => {
-                let batch = batch.expect("a record lies in a batch");
                 let at = number("offset");
+                // Sorted files and summaries have no batches, so damage in them is named by its record.
+                let batch =
+                    last_batch.as_ref().filter(|(of, _)| *of == file()).map_or(at, |(_, batch)| *batch);
                 // The extension is not a target.
                 let header = at..at + 64;
                 let behind = at + 64 + if extended(&file(), at)? { 64 } else { 0 };
