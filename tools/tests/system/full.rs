@@ -262,7 +262,10 @@ fn a_full_node_repairs_its_consistent_core() {
     };
     wait_for("the node to lack space", || waits_for_space(cluster.status(3)?));
     (1..=2).for_each(|node| cluster.begin(node));
-    wait_for("the core of node 3 to go on", is_current);
+    // The node may stay behind in the core, because a full disk takes none of its ordinary entries.
+    wait_for("the repair of the core", || {
+        cluster.node(3).log().contains("the log is whole again partition=core").then_some(())
+    });
     cluster.stop();
 }
 
