@@ -69,6 +69,11 @@ pub enum PeerBody {
         /// The answer, or `None` in the question.
         copy: Option<StateCopy>,
     },
+    /// The question whether the receiver's catalog has deleted the partition, or the answer that it has.
+    Deleted {
+        /// Whether this is the answer.
+        is_answer: bool,
+    },
 }
 
 /// A replica's statement about its copy of the state machine's state.

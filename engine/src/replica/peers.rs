@@ -89,7 +89,7 @@ impl PartitionReplica {
             }
             PeerBody::Copy { asked, copy } => copies::handle_incoming(self, cx, (from, asked, copy)),
             PeerBody::Command => self.on_forwarded_command(cx, from.node, &bytes),
-            PeerBody::Raft(_) | PeerBody::Repair(_) => {}
+            PeerBody::Raft(_) | PeerBody::Repair(_) | PeerBody::Deleted { .. } => {}
         }
     }
 

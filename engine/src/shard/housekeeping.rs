@@ -8,7 +8,6 @@ use super::disk_watch::SPACE_QUERY;
 use super::lifecycle::open_wal::split;
 use super::lifecycle::state::State;
 use super::lifecycle::stop::Stop;
-use super::replicas::Replicas;
 use super::requests::siblings::Siblings;
 use super::status::monitor::SymptomInputs;
 use super::{Shard, newest_timestamp};
@@ -164,7 +163,10 @@ impl Shard {
     #[cold]
     #[inline(never)]
     pub(super) fn follow_peers(&mut self, io: &mut dyn Io) {
-        self.with_replicas(io, Replicas::process_heartbeats);
+        self.with_replicas(io, |replicas, cx| {
+            replicas.process_heartbeats(cx);
+            replicas.deletions.run(cx, &replicas.partitions, &mut replicas.strays);
+        });
         if let Some(open) = self.state.open_mut() {
             let is_taken = open.wal.free_bytes().is_some_and(|free| self.node.is_disk_taken(free));
             open.replicas.release_logs(&mut open.wal, self.clock.now, is_taken);

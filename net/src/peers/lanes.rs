@@ -151,9 +151,11 @@ impl Lanes {
             return room;
         }
         let kind = match message.message {
-            PeerBody::Repair(_) | PeerBody::Snapshot(_) | PeerBody::Command | PeerBody::Copy { .. } => {
-                FrameKind::Fetched
-            }
+            PeerBody::Repair(_)
+            | PeerBody::Snapshot(_)
+            | PeerBody::Command
+            | PeerBody::Deleted { .. }
+            | PeerBody::Copy { .. } => FrameKind::Fetched,
             PeerBody::Raft(_) => FrameKind::Append,
         };
         let slots = 1 + usize::from(message.ends != Default::default());

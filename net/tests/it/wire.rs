@@ -62,7 +62,7 @@ fn rare_messages_have_the_documented_bytes() {
     let (generation, first, promised) = (Generation(20), Index(21), Generation(22));
     let (last, asked) = (Position::new(first, promised), tidelog_types::Monotonic(20));
     let vote_reply = AssertingMessage::VoteReply { generation, granted: true, wall: WallMs(23) };
-    let messages: [(PeerBody, &[u8]); 16] = [
+    let messages: [(PeerBody, &[u8]); 17] = [
         (free(FreeMessage::PreVote { generation, last }), &[0, 0, 0, 20, 21, 22]),
         (free(FreeMessage::PreVoteReply { generation, granted: true }), &[0, 0, 1, 20, 1]),
         (free(FreeMessage::Base { generation, round: 23 }), &[0, 0, 3, 20, 23]),
@@ -84,6 +84,7 @@ fn rare_messages_have_the_documented_bytes() {
         ),
         (PeerBody::Snapshot(SnapshotMessage::Lacking), &[2, 2]),
         (PeerBody::Command, &[3]),
+        (PeerBody::Deleted { is_answer: true }, &[5, 1]),
         (PeerBody::Copy { asked, copy: Some(StateCopy::Usable(first)) }, &[4, 20, 1, 3, 21]),
     ];
     for (message, body) in messages {
@@ -269,7 +270,7 @@ proptest! {
                 PeerBody::Repair(repair) => matches!(repair, RepairMessage::Fetched { .. } | RepairMessage::Base),
                 PeerBody::Snapshot(message) => matches!(message, SnapshotMessage::Piece { .. }),
                 PeerBody::Command => true,
-                PeerBody::Raft(_) | PeerBody::Copy { .. } => false,
+                PeerBody::Raft(_) | PeerBody::Copy { .. } | PeerBody::Deleted { .. } => false,
             };
             prop_assert_eq!(alone.is_ok(), bulk);
         }

@@ -6,6 +6,7 @@
 
 pub(super) mod arrivals;
 mod damage_delay;
+mod deletion_probe;
 pub(super) mod early;
 pub(super) mod kept_logs;
 pub(super) mod members;
@@ -91,8 +92,9 @@ pub(super) struct Replicas {
     /// The recovered state of partitions whose origin is damaged. Their replicas wait for the catalog.
     pub(super) dormant: BTreeMap<PartitionId, RestoredState>,
     damage_delay: DamageDelay,
+    pub(super) deletions: deletion_probe::DeletionProbe,
     pub(super) early: EarlyMessages,
-    /// Peer messages of this turn whose partitions have no replica here.
+    /// Peer messages of this turn that are for no replica here.
     pub(super) strays: Vec<(NodeId, PeerMessage)>,
     /// The retained logs of removed replicas.
     kept_logs: KeptLogs,
@@ -369,7 +371,8 @@ impl Replicas {
 
     /// Queues a peer's message for [`Self::deliver`].
     pub(super) fn receive(&mut self, from: NodeId, message: PeerMessage) {
-        self.messages.push((from, message));
+        let is_for_shard = matches!(message.message, PeerBody::Deleted { .. });
+        if is_for_shard { &mut self.strays } else { &mut self.messages }.push((from, message));
     }
 
     /// Queues a shard heartbeat for [`Self::process_heartbeats`].

@@ -294,7 +294,11 @@ impl ElectionChecker {
             PeerBody::Repair(RepairMessage::Missing { promised: by, .. }) => {
                 return promised(*by, "a denial");
             }
-            PeerBody::Repair(_) | PeerBody::Snapshot(_) | PeerBody::Command | PeerBody::Copy { .. } => {
+            PeerBody::Repair(_)
+            | PeerBody::Snapshot(_)
+            | PeerBody::Command
+            | PeerBody::Deleted { .. }
+            | PeerBody::Copy { .. } => {
                 return Ok(());
             }
         };

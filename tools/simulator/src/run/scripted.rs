@@ -102,6 +102,7 @@ impl ScriptedRun {
                         PeerBody::Snapshot(_)
                         | PeerBody::Raft(_)
                         | PeerBody::Command
+                        | PeerBody::Deleted { .. }
                         | PeerBody::Copy { .. } => {}
                     }
                 }

@@ -342,7 +342,18 @@ fn freed_although_every_disk_is_full(free: fn(&Scenario, &Client, &Log)) {
 /// Regression: the follower dropped every message of the core that did not hold the deletion itself.
 #[test]
 fn a_follower_that_filled_up_long_before_a_deletion_gets_its_space_back() {
-    scenario(|s| {
+    a_full_follower_is_freed(1, true);
+}
+
+/// Regression: a follower that lacked over 2 MiB of the core's entries stayed full.
+#[test]
+fn a_full_follower_far_behind_in_the_core_learns_of_a_deletion_from_its_peers() {
+    a_full_follower_is_freed(40, false);
+}
+
+/// The core gets three times `puts` entries of 24 kB between the filling of the disk and the deletion.
+fn a_full_follower_is_freed(puts: usize, follows_the_core: bool) {
+    scenario(move |s| {
         let client = s.client();
         let log = create(s, &client, LogOptions::until_trimmed());
         let (id, text) = (log.partition(0).id(), "x".repeat(50_000));
@@ -361,10 +372,20 @@ fn a_follower_that_filled_up_long_before_a_deletion_gets_its_space_back() {
         }));
         // The entries of the core lie in several files, and have left the tail cache.
         for key in ["a", "b", "c"] {
-            s.wait(client.core().put(key, "1")).unwrap();
+            (0..puts).for_each(|_| _ = s.wait(client.core().put(key, &text[..24_000])).unwrap());
             (0..60).for_each(|_| _ = append());
         }
         delete(s, &client, &log);
+        let knows = || {
+            let run = s.run.borrow();
+            let shard = run.cluster.nodes[&full].process.as_ref().unwrap().shard();
+            shard
+                .replica(id)
+                .is_none()
+                .then(|| shard.partition_map().is_some_and(|map| map.held(id).is_none()))
+        };
+        s.until(PATIENCE, "the replica ends", || knows().is_some());
+        assert_eq!(knows(), Some(follows_the_core));
         s.until(PATIENCE, "space is back", || !is_full());
         s.world.set_capacity(full, None);
     });
