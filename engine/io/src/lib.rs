@@ -117,6 +117,10 @@ pub trait Io {
     /// while bytes that came before are still unread. False for a connection that is not open.
     fn is_abandoned(&self, conn: ConnId) -> bool;
 
+    /// Lets the kernel hold only about this many unsent bytes of a connection (`TCP_NOTSENT_LOWAT`), instead of some
+    /// megabytes. A send of more waits for the receiver. A back-end without a kernel ignores it.
+    fn limit_unsent(&self, _conn: ConnId, _bytes: u32) {}
+
     /// Returns 64 random bits, for identities and jitter. The simulator seeds them.
     fn random(&mut self) -> u64;
 

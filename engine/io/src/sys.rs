@@ -268,6 +268,11 @@ pub(crate) fn prepare_accepted(socket: &TcpStream) -> Option<SocketAddr> {
     socket.set_nodelay(true).and_then(|()| socket.peer_addr()).ok()
 }
 
+/// See [`Io::limit_unsent`](crate::Io::limit_unsent). If the call fails, the host's `tcp_wmem` remains the bound.
+pub(crate) fn limit_unsent(fd: RawFd, bytes: u32) {
+    _ = set_option(fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, bytes);
+}
+
 /// Creates a close-on-exec TCP socket of the address's family. `flags` is 0 or `SOCK_NONBLOCK`.
 fn tcp_socket(address: SocketAddr, flags: libc::c_int) -> Result<OwnedFd, Errno> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };

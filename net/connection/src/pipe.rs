@@ -167,6 +167,11 @@ impl Pipe {
         !self.closing && io.is_abandoned(self.conn)
     }
 
+    /// See [`Io::limit_unsent`].
+    pub fn limit_unsent(&self, io: &dyn Io, bytes: u32) {
+        io.limit_unsent(self.conn, bytes);
+    }
+
     /// Whether a close was started.
     pub fn is_closing(&self) -> bool {
         self.closing

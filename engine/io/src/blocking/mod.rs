@@ -175,6 +175,10 @@ impl Io for BlockingIo {
         self.is_conn_abandoned(conn)
     }
 
+    fn limit_unsent(&self, conn: ConnId, bytes: u32) {
+        self.limit_unsent_of(conn, bytes);
+    }
+
     fn random(&mut self) -> u64 {
         self.entropy.next()
     }

@@ -220,6 +220,12 @@ impl BlockingIo {
         }
     }
 
+    pub(super) fn limit_unsent_of(&self, ConnId(id): ConnId, bytes: u32) {
+        if let Some(conn) = self.conns.get(id) {
+            sys::limit_unsent(conn.fd.as_raw_fd(), bytes);
+        }
+    }
+
     pub(super) fn is_conn_abandoned(&self, ConnId(id): ConnId) -> bool {
         let made = self.conns.get(id).filter(|conn| conn.connect.is_none());
         made.is_some_and(|conn| sys::is_abandoned(conn.fd.as_raw_fd()))

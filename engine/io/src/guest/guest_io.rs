@@ -121,6 +121,10 @@ impl Io for GuestIo<'_> {
         self.inner.is_abandoned(conn)
     }
 
+    fn limit_unsent(&self, conn: ConnId, bytes: u32) {
+        self.inner.limit_unsent(conn, bytes);
+    }
+
     fn random(&mut self) -> u64 {
         self.inner.random()
     }

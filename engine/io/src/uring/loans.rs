@@ -11,6 +11,8 @@ use tidelog_types::limits::PAGE_BYTES;
 
 /// The most loans. Further sends copy.
 pub(super) const LOANS_MAX: u16 = 64;
+/// The most bytes on loan. A receiver that stops reading keeps them, after its sender has ceased to count them.
+const LENT_BYTES_MAX: usize = 16 << 20;
 /// A smaller send copies: it would save a few microseconds, and a notification may cost a wake-up.
 const BYTES_MIN: usize = 64 << 10;
 /// Marks the user data of a loan. Slots have smaller numbers.
@@ -23,6 +25,7 @@ const COPIED: i32 = i32::MIN;
 struct Loan {
     slot: u32,
     conn: u64,
+    bytes: usize,
     _pieces: Vec<Bytes>,
 }
 
@@ -54,7 +57,10 @@ impl Loans {
         if bytes < BYTES_MIN.max(pieces.len() * PAGE_BYTES) || self.0.is_full() {
             return None;
         }
-        self.0.insert(Loan { slot, conn, _pieces: pieces.to_vec() }).ok().map(|id| LOAN | id)
+        if self.0.values().map(|loan| loan.bytes).sum::<usize>() + bytes > LENT_BYTES_MAX {
+            return None;
+        }
+        self.0.insert(Loan { slot, conn, bytes, _pieces: pieces.to_vec() }).ok().map(|id| LOAN | id)
     }
 
     /// Whether `user_data` may come from [`Loans::lend`].
@@ -138,5 +144,11 @@ mod tests {
         assert_eq!(Loans::new(false).lend(0, 0, &pieces, BYTES_MIN), None);
         let made = (0..1000).filter_map(|_| loans.lend(0, 0, &pieces, BYTES_MIN));
         assert_eq!(made.count(), usize::from(LOANS_MAX));
+    }
+
+    #[test]
+    fn receivers_that_stop_reading_keep_a_bounded_number_of_bytes() {
+        let (mut loans, pieces) = (Loans::new(true), [Bytes::from(vec![0; 3 << 20])]);
+        assert_eq!((0..64).filter_map(|conn| loans.lend(0, conn, &pieces, 3 << 20)).count(), 5);
     }
 }

@@ -128,6 +128,12 @@ impl UringIo {
         }
     }
 
+    pub(super) fn limit_unsent_of(&self, ConnId(id): ConnId, bytes: u32) {
+        if let Some(conn) = self.conns.get(id) {
+            sys::limit_unsent(conn.fd.as_raw_fd(), bytes);
+        }
+    }
+
     pub(super) fn is_conn_abandoned(&self, ConnId(id): ConnId) -> bool {
         let open = self.conns.get(id).filter(|conn| conn.closing.is_none());
         open.is_some_and(|conn| sys::is_abandoned(conn.fd.as_raw_fd()))
