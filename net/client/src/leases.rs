@@ -157,8 +157,11 @@ impl LeaseRenewer {
                 due.push(*id);
                 lease.next = now.after(AGAIN_AFTER.max(lease.time / 10));
             }
-            let keep =
+            let mut keep =
                 ClientRequest::command(&Command::Keep(due.clone())).within(ends.since(now).max(AGAIN_AFTER));
+            // A lease is renewed after a third of its time, so an earlier attempt has failed or still waits.
+            let is_late = due.iter().any(|id| leases[id].until.since(now) < leases[id].time * 3 / 5);
+            keep.lane = is_late.then_some(crate::request::URGENT_LANE);
             said.push(PendingRenewal { leases: due, sent: now, answer: core.client.request(keep) });
         }
         let next = leases.values().map(|lease| lease.next.min(lease.until)).min();

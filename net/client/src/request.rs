@@ -19,6 +19,9 @@ const READ_BYTES_MAX: u32 = 1 << 20;
 /// The time-out of a waiting query, in addition to its wait at the node.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
 
+/// The lane of a renewal that is late. It has a connection of its own, because a node reads that of a throttled client slowly.
+pub(crate) const URGENT_LANE: u32 = u32::MAX;
+
 /// A request with its target, lane and time-out.
 ///
 /// # Examples
@@ -276,7 +279,7 @@ impl ClientRequest {
         ClientRequest { target, ..self }
     }
 
-    /// Sets the lane.
+    /// Sets the lane. `u32::MAX` is kept for the client's own renewals of leases.
     #[must_use]
     pub fn on_lane(self, lane: u32) -> ClientRequest {
         ClientRequest { lane: Some(lane), ..self }

@@ -213,6 +213,7 @@ impl ClientCore {
             ambiguous: false,
             once: false,
             redirects: 0,
+            shard: None,
             busy: None,
         });
         self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));

@@ -12,6 +12,7 @@ mod wait_policy;
 pub use routing::Routing;
 
 use super::link::{Link, LinkState};
+use super::request::URGENT_LANE;
 use super::route::{AddressId, AddressState, Addresses, Route, RouteKey};
 use super::{ClientOptions, ClientRequest, Error, Target};
 use core::time::Duration;
@@ -70,6 +71,8 @@ struct PendingRequest {
     /// See [`ClientRequest::once`].
     once: bool,
     redirects: u32,
+    /// The shard to which its node has just redirected it. Other requests to that node may be for other shards.
+    shard: Option<AddressId>,
     /// The reason of the last answer, if that was *busy*.
     busy: Option<BusyReason>,
 }
@@ -132,7 +135,7 @@ impl PendingRequest {
         let advice = match (self.busy, self.route) {
             (Some(_), _) => "Try again later, or allow more time",
             (None, RouteKey::Leader(_)) => {
-                "Check with `tidelog status` that a majority of the nodes runs and is connected. Then try again, or allow more time"
+                "Check with `tidelog status` that a majority of the nodes runs and is connected, and that no quota slows this client. Then try again, or allow more time"
             }
             (None, _) => "Check that the node runs and can be reached. Then try again, or allow more time",
         };
@@ -363,7 +366,7 @@ impl ClientCore {
         let bytes = asked.bytes();
         let is_long_poll = asked.is_long_poll();
         let has_room = if is_long_poll { self.has_room_for_long_poll() } else { self.has_room(bytes) };
-        if !has_room {
+        if !has_room && asked.lane != Some(URGENT_LANE) {
             return Err(asked);
         }
         let now = io.clock().now;
@@ -398,7 +401,7 @@ impl ClientCore {
         }
         let lanes = u64::from(self.options.connections_per_node.max(1));
         let lane = asked.lane.map_or(partition.0, u64::from) % lanes + if is_long_poll { lanes } else { 0 };
-        let lane = u32::try_from(lane).unwrap_or(0);
+        let lane = asked.lane.filter(|lane| *lane == URGENT_LANE).unwrap_or(u32::try_from(lane).unwrap_or(0));
         let timeout = asked.timeout.unwrap_or(self.options.timeout);
         let deadline = now.after(timeout);
         self.orders += 1;
@@ -427,6 +430,7 @@ impl ClientCore {
             ambiguous: false,
             once: asked.once,
             redirects: 0,
+            shard: None,
             busy: None,
         };
         if let Some((session, sequence)) = asked.session() {
@@ -478,8 +482,13 @@ impl ClientCore {
 
     /// Queues a request on a connection. Returns `false` if the route has to wait.
     fn place(&mut self, io: &mut dyn Io, key: SlabKey, now: Monotonic) -> bool {
-        let Some((route, lane)) = self.requests.get(key).map(|a| (a.route, a.lane)) else { return true };
-        let Some(address) = self.choose(io, route, now) else { return false };
+        let Some((route, lane, shard)) =
+            self.requests.get_mut(key).map(|a| (a.route, a.lane, a.shard.take()))
+        else {
+            return true;
+        };
+        let shard = shard.filter(|shard| !self.sites.get(shard).is_some_and(AddressState::is_silent));
+        let Some(address) = shard.or_else(|| self.choose(io, route, now)) else { return false };
         let link = self.link(io, address, lane, now);
         if let (Some(found), Some(asked)) = (self.links.get_mut(link), self.requests.get_mut(key)) {
             found.queue.push_back(key);
@@ -584,6 +593,7 @@ impl ClientCore {
             return;
         }
         for key in self.waiting.clone() {
+            self.keep_gathering(key, now);
             while let Some(route) = self.routes.get_mut(&key) {
                 if route.opens_at() > now {
                     break;

@@ -18,8 +18,8 @@ use tidelog_types::Monotonic;
 
 /// The number of redirects that a request follows without back-off.
 const REDIRECTS_MAX: u32 = 3;
-/// The longest wait for the answers to a node's other appends, after the node has said that it is not the leader.
-const GATHER_MAX: Duration = Duration::from_millis(250);
+/// The wait for the answers to a node's other appends, after it has said that it is not the leader. It repeats while the node is heard.
+const GATHER_FOR: Duration = Duration::from_millis(250);
 
 impl ClientCore {
     pub(super) fn finish(&mut self, key: SlabKey, result: Result<Reply, Error>) {
@@ -162,6 +162,7 @@ impl ClientCore {
             {
                 asked.redirects += 1;
                 route.leader = Some(self.met.resolve_wildcard(at, address));
+                asked.shard = route.leader;
                 self.wait(key);
             }
             Err(RequestError::NotLeader { hint, address: at }) if leads => {
@@ -287,7 +288,22 @@ impl ClientCore {
         if newest.is_some_and(|asked| {
             asked.place == RequestLocation::Queued(link) || asked.place == RequestLocation::Sent(link)
         }) {
-            route.gathers_until = now.after(GATHER_MAX);
+            route.gathers_until = now.after(GATHER_FOR);
+        }
+    }
+
+    /// Repeats the wait of [`Self::gather`], unless the node is silent. A node that throttles this client redirects slowly.
+    pub(super) fn keep_gathering(&mut self, key: RouteKey, now: Monotonic) {
+        let Some(route) = self.routes.get_mut(&key).filter(|it| (1..=now.0).contains(&it.gathers_until.0))
+        else {
+            return;
+        };
+        route.gathers_until = Monotonic(0);
+        if let Some(newest) = route.newest_append.and_then(|key| self.requests.get(key))
+            && let RequestLocation::Queued(link) | RequestLocation::Sent(link) = newest.place
+            && self.links.get(link).is_some_and(|link| !self.is_suspected(link.address))
+        {
+            self.gather(key, link, now);
         }
     }
 
