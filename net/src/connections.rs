@@ -23,6 +23,8 @@ pub(crate) const CLIENT_BUFFER: (usize, usize) = (PAGE_BYTES, 64 << 10);
 const PEER_BUFFER: (usize, usize) = (16 << 10, 1 << 20);
 /// A refused connection stays open for this time, so that the refusal arrives.
 const LINGER: Duration = Duration::from_millis(500);
+/// The most receives of such a connection, of a page each. They notice its end.
+const LINGER_RECEIVES: u8 = 16;
 /// The most warnings that are remembered.
 const WARNINGS_MAX: usize = 256;
 
@@ -72,6 +74,8 @@ pub(crate) struct Connection {
     is_quiet: bool,
     /// The last frames of a lingering connection, while they wait for an earlier send.
     farewell: Option<Vec<u8>>,
+    /// The receives since it began to linger.
+    discards: u8,
 }
 
 impl Connection {
@@ -117,10 +121,14 @@ impl Connection {
         }
     }
 
-    /// Drops the bytes that a lingering connection has received, and receives more.
+    /// Drops the bytes that a lingering connection has received, and receives a little more.
     pub(crate) fn discard_input(&mut self, io: &mut dyn Io) {
         self.pipe.inbound.discard();
-        self.pipe.receive(io);
+        if self.discards < LINGER_RECEIVES {
+            self.discards += 1;
+            self.pipe.inbound.resize(PAGE_BYTES, PAGE_BYTES);
+            self.pipe.receive(io);
+        }
     }
 }
 
@@ -207,6 +215,7 @@ impl Connections {
             dirty: false,
             is_quiet: false,
             farewell: None,
+            discards: 0,
         });
         if let Some(connection) = self.table.get_mut(key) {
             connection.pipe.name(key);
@@ -314,7 +323,7 @@ impl Connections {
     /// Writes the audit line for a refusal of the other end.
     pub(crate) fn audit(&mut self, key: SlabKey, why: &str) {
         if let Some(connection) = self.table.get(key) {
-            self.audit.refused(connection.pipe.proven(), connection.remote, why);
+            self.audit.refused(connection.pipe.proven().map(|it| &it.principal), connection.remote, why);
         }
     }
 
@@ -333,7 +342,9 @@ impl Connections {
         error: &WireError,
     ) -> Option<u64> {
         let remote = self.get(key)?.remote;
-        if self.is_new_warning(remote.ip().to_string(), &error.to_string()) {
+        if self.tls.is_some() {
+            self.audit(key, &format!("the {sender} does not speak this protocol: {error}"));
+        } else if self.is_new_warning(remote.ip().to_string(), &error.to_string()) {
             tracing::warn!(%remote, %error, "{sender} closed: it does not speak this protocol");
         }
         let reason = format!("{error}; this node speaks version {}", wire::VERSION);

@@ -1,7 +1,7 @@
 //! The TLS handshakes of accepted connections, which wait here for their share of the shard's time.
 //!
 //! A step of a handshake costs as much as hundreds of appends, and anybody can ask for one. So a turn runs one step, and
-//! their rate is bounded. Peers go first, then the handshakes that have begun, but no kind can
+//! their rate and their time are bounded. Peers go first, then the handshakes that have begun, but no kind can
 //! starve another. A connection has at most one step here.
 
 use core::time::Duration;
@@ -13,6 +13,10 @@ use tidelog_types::Monotonic;
 /// The mean time between two steps, and the time that may be used in advance.
 const STEP_EVERY: Duration = Duration::from_millis(2);
 const BURST: Duration = Duration::from_millis(256);
+/// Handshakes get one part in this many of the shard's time, whatever keys and chains the other ends choose.
+const TIME_PARTS: u32 = 5;
+/// A step that takes longer was interrupted.
+const STEP_MAX: Duration = Duration::from_millis(50);
 /// The queue that is asked first for each step of a round.
 const SHARES: [usize; 6] = [0, 1, 0, 1, 0, 2];
 
@@ -59,6 +63,11 @@ impl Handshakes {
             .or_else(|| self.queues.iter_mut().find_map(VecDeque::pop_front))
     }
 
+    /// Counts the real time of the last step.
+    pub(crate) fn took(&mut self, time: Duration) {
+        self.paid_at = self.paid_at.after((time.min(STEP_MAX) * TIME_PARTS).saturating_sub(STEP_EVERY));
+    }
+
     /// The time of the next step, if one waits.
     #[inline]
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
@@ -82,6 +91,18 @@ mod tests {
         assert_eq!(next, [SlabKey(5000)]);
         assert_eq!(std::iter::from_fn(|| handshakes.pop_ended(|_| true)).count(), 871);
         assert_eq!(handshakes.deadline(), None);
+    }
+
+    #[test]
+    fn costly_steps_get_a_fifth_of_the_time() {
+        let mut handshakes = Handshakes::default();
+        (0..10_000)
+            .for_each(|key| handshakes.push(HandshakeStep { key: SlabKey(key), received: None }, false));
+        let step = Duration::from_millis(10);
+        let steps = (0..1000).filter_map(|turn| {
+            handshakes.pop(Monotonic(0).after(step * turn)).map(|_| handshakes.took(step))
+        });
+        assert_eq!(steps.count(), 205);
     }
 
     #[test]

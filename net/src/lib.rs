@@ -15,6 +15,7 @@
 //! The client is in `tidelog-client`, which needs nothing of this crate. It is exported here as well.
 
 mod access;
+mod accounts;
 mod audit;
 mod clients;
 mod connections;
@@ -33,6 +34,7 @@ mod wire;
 /// version.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::audit::{Audit, CLIENT_LINE};
     pub use crate::descriptors::descriptors;
     pub use crate::open::{credentials, refusals, setting_refusals};
     pub use crate::options::{Limits, NetOptions, Security, Tls};

@@ -2,15 +2,15 @@
 //!
 //! Peers and clients use the same port. The listener tells them apart by the first frame, and gives the connection up.
 //! If the first bytes begin a TLS handshake instead, that comes before.
-//! It does not judge the content of a hello. The number of unidentified connections and their age are bounded.
+//! It does not judge the content of a hello. The number of unidentified connections, their bytes and their age are bounded.
 
 use crate::connections::{Connection, ConnectionRole, Connections, NetContext};
 use crate::handshakes::{HandshakeStep, Handshakes};
 use crate::options::Limits;
 use crate::wire::{self, FrameKind, PeerHello, RefusalCode, WireError};
 use core::time::Duration;
-use std::collections::VecDeque;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{IpAddr, SocketAddr};
 use tidelog::EngineError;
 use tidelog::internal::transport::QueueLevel;
 use tidelog_connection::{Inbound, NODE_PROTOCOL, NetOp, SlabKey, begins_handshake, io_tag};
@@ -35,8 +35,8 @@ pub(crate) struct Listener {
     socket: Option<ListenerId>,
     /// Whether an accept is in flight.
     accepting: bool,
-    /// Connections in the order in which they were accepted. Those that are no longer unidentified are skipped.
-    accepted: VecDeque<SlabKey>,
+    /// The unidentified connections of each host, oldest first, and their number.
+    by_host: BTreeMap<IpAddr, VecDeque<SlabKey>>,
     unidentified: usize,
     unidentified_max: usize,
     first_frame_timeout: Duration,
@@ -48,7 +48,7 @@ impl Listener {
         Listener {
             socket: None,
             accepting: false,
-            accepted: VecDeque::new(),
+            by_host: BTreeMap::new(),
             unidentified: 0,
             unidentified_max: limits.fresh_connections_max,
             first_frame_timeout: limits.first_frame_timeout,
@@ -66,7 +66,8 @@ impl Listener {
         QueueLevel::new("unspoken_connections", self.unidentified, self.unidentified_max)
     }
 
-    fn accept(&mut self, io: &mut dyn Io) {
+    /// Begins an accept, unless one is in flight.
+    pub(crate) fn accept(&mut self, io: &mut dyn Io) {
         if let Some(listener) = self.socket
             && !std::mem::replace(&mut self.accepting, true)
         {
@@ -84,7 +85,8 @@ impl Listener {
                 if self.unidentified >= self.unidentified_max {
                     self.refuse_oldest(cx);
                 }
-                self.accepted.push_back(cx.connections.open(cx.io, conn, peer, ConnectionRole::Unidentified));
+                let key = cx.connections.open(cx.io, conn, peer, ConnectionRole::Unidentified);
+                self.by_host.entry(peer.ip()).or_default().push_back(key);
                 self.unidentified += 1;
                 self.accept(cx.io);
             }
@@ -99,21 +101,33 @@ impl Listener {
         }
     }
 
+    /// Ends the oldest connection of the host that has most.
     fn refuse_oldest(&mut self, cx: &mut NetContext<'_>) {
-        while let Some(key) = self.accepted.pop_front() {
-            if is_unidentified(cx.connections, key) {
-                let max = self.unidentified_max;
-                let reason = format!(
-                    "{max} connections have not identified themselves yet, which is the limit (limits.unspoken_connections)"
-                );
-                self.unidentified -= 1;
-                match cx.connections.tls {
-                    // A refusal without TLS would mislead the other end, and one with TLS needs the handshake.
-                    Some(_) => cx.connections.close(cx.io, key),
-                    None => cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &reason),
-                };
-                return;
-            }
+        let now = cx.io.clock().now;
+        let oldest = self
+            .by_host
+            .values()
+            .filter_map(|keys| Some((keys.len(), cx.connections.get(keys[0])?.age(now), keys[0])));
+        let Some((.., key)) = oldest.max() else { return };
+        let max = self.unidentified_max;
+        let reason = format!(
+            "{max} connections have not identified themselves yet, which is the limit (limits.unspoken_connections)"
+        );
+        self.forget(cx.connections, key);
+        match cx.connections.tls {
+            // A refusal without TLS would mislead the other end, and one with TLS needs the handshake.
+            Some(_) => cx.connections.close(cx.io, key),
+            None => cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &reason),
+        };
+    }
+
+    fn forget(&mut self, connections: &Connections, key: SlabKey) {
+        self.unidentified -= 1;
+        let Some(host) = connections.get(key).map(|connection| connection.remote().ip()) else { return };
+        let keys = self.by_host.entry(host).or_default();
+        keys.retain(|other| *other != key);
+        if keys.is_empty() {
+            self.by_host.remove(&host);
         }
     }
 
@@ -125,7 +139,8 @@ impl Listener {
         let requires_tls = cx.connections.tls.as_ref().map(|tls| tls.is_required);
         let connection = cx.connections.get_mut(key)?;
         let pipe = &mut connection.pipe;
-        let Some(first) = take_first_frame(&mut pipe.inbound).transpose() else {
+        let takes_frames = pipe.is_layered() || requires_tls != Some(true);
+        let Some(first) = take_first_frame(&mut pipe.inbound, takes_frames).transpose() else {
             pipe.receive(cx.io);
             return None;
         };
@@ -148,7 +163,7 @@ impl Listener {
             self.deny(cx, key, why);
             return None;
         }
-        self.unidentified -= 1;
+        self.forget(cx.connections, key);
         first.inspect_err(|error| _ = cx.connections.refuse_invalid(cx.io, key, "connection", error)).ok()
     }
 
@@ -167,7 +182,7 @@ impl Listener {
 
     /// Refuses an unidentified connection. After a failed handshake, the other end gets only the alert of TLS.
     pub(crate) fn deny(&mut self, cx: &mut NetContext<'_>, key: SlabKey, why: &str) {
-        self.unidentified -= 1;
+        self.forget(cx.connections, key);
         cx.connections.deny(cx.io, key, why);
     }
 
@@ -178,16 +193,8 @@ impl Listener {
 
     /// Ends an unidentified connection at once.
     pub(crate) fn close(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
-        self.unidentified -= 1;
+        self.forget(cx.connections, key);
         cx.connections.close(cx.io, key);
-    }
-
-    /// Forgets the oldest connections that have left, and accepts again after a failure.
-    pub(crate) fn tick(&mut self, cx: &mut NetContext<'_>) {
-        while self.accepted.front().is_some_and(|key| !is_unidentified(cx.connections, *key)) {
-            self.accepted.pop_front();
-        }
-        self.accept(cx.io);
     }
 }
 
@@ -195,8 +202,16 @@ fn is_unidentified(connections: &Connections, key: SlabKey) -> bool {
     connections.role(key) == Some(ConnectionRole::Unidentified)
 }
 
-fn take_first_frame(inbound: &mut Inbound) -> Result<Option<FirstFrame>, WireError> {
-    let Some(header) = inbound.frame()? else { return Ok(None) };
+/// The header is judged before the rest of its frame is received.
+fn take_first_frame(inbound: &mut Inbound, takes_frames: bool) -> Result<Option<FirstFrame>, WireError> {
+    let Some(header) = inbound.frame()? else {
+        let is_welcome =
+            |kind: &FrameKind| takes_frames && matches!(kind, FrameKind::Hello | FrameKind::ClientHello);
+        return inbound
+            .arriving()
+            .filter(|kind| !is_welcome(kind))
+            .map_or(Ok(None), |kind| Err(WireError::Unexpected(kind)));
+    };
     let first = match header.kind {
         FrameKind::Hello => FirstFrame::Peer(Box::new(PeerHello::decode(&header, inbound.meta())?)),
         FrameKind::ClientHello => FirstFrame::Client(wire::decode_client_hello(&header, inbound.meta())?),
@@ -264,6 +279,29 @@ mod tests {
         rig.receive(stranger, &keepalive);
         assert!(listener.identify(&mut rig.cx(), stranger).is_none());
         assert_eq!((rig.complete_send(stranger), listener.queue().used), (FrameKind::Refused, 0));
+    }
+
+    #[test]
+    fn a_first_frame_is_judged_by_its_header() {
+        let (mut rig, mut listener) = (Rig::new(), Listener::new(&Limits::default()));
+        let key = accept(&mut rig, &mut listener);
+        let header = wire::FrameHeader {
+            meta_len: 4 << 20,
+            ..wire::FrameHeader::new(FrameKind::StatusAnswer, [0; 5])
+        };
+        rig.receive(key, &header.encode());
+        assert!(listener.identify(&mut rig.cx(), key).is_none());
+        assert_eq!((rig.complete_send(key), listener.queue().used), (FrameKind::Refused, 0));
+    }
+
+    #[test]
+    fn a_storm_from_one_host_ends_only_its_own_connections() {
+        let limits = Limits { fresh_connections_max: 4, ..Limits::default() };
+        let (mut rig, mut listener) = (Rig::new(), Listener::new(&limits));
+        let honest = accept(&mut rig, &mut listener);
+        let (conn, peer) = (tidelog_io::ConnId(2), SocketAddr::from(([10, 6, 6, 6], 6)));
+        (0..20).for_each(|_| listener.accepted(&mut rig.cx(), Ok(Output::Connected { conn, peer })));
+        assert!(is_unidentified(&rig.connections, honest) && listener.queue().used == 4);
     }
 
     #[test]

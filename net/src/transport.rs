@@ -18,7 +18,7 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::transport::{
-    ClientRef, PeerMessage, PeerShard, QueueLevel, ShardHeartbeat, Transport, TransportEvent,
+    ClientRef, PeerMessage, PeerShard, QueueLevel, ShardHeartbeat, Transport, TransportEvent, Work,
 };
 use tidelog_connection::{NetOp, SlabKey, of_tag};
 use tidelog_io::{Completion, Foreground, Io, IoError, Op};
@@ -86,7 +86,7 @@ impl NetTransport {
     fn has_irregular_work(&self) -> bool {
         self.peers.has_deferred()
             || self.connections.needs_poll
-            || self.clients.has_deadline()
+            || self.clients.has_waiting()
             || self.listener.handshakes.deadline().is_some()
     }
 
@@ -108,11 +108,11 @@ impl NetTransport {
         self.connections.needs_poll = false;
         self.peers.take_deferred(events);
         let now = io.clock().now;
-        if self.connections.tls.is_some() {
-            self.clients.enforce(&mut NetContext { io, connections: &mut self.connections, events });
-            if self.listener.handshakes.deadline().is_some() {
-                self.run_handshakes(io, events);
-            }
+        if self.listener.handshakes.deadline().is_some() {
+            self.run_handshakes(io, events);
+        }
+        if self.clients.has_waiting() {
+            self.clients.resume_waiting(&mut NetContext { io, connections: &mut self.connections, events });
         }
         if !self.ticker.is_due(now) {
             return;
@@ -120,11 +120,10 @@ impl NetTransport {
         let paused = self.ticker.tick(now);
         self.check_timeouts(io, paused, events);
         let cx = &mut NetContext { io, connections: &mut self.connections, events };
-        self.clients.resume_waiting(cx);
         cx.connections.tick();
         cx.connections.audit.tick(now);
-        self.clients.gate.tick(now);
-        self.listener.tick(cx);
+        self.clients.accounts.forget_unused();
+        self.listener.accept(cx.io);
         self.peers.tick(cx);
         self.ticker.set_relaxed(self.peers.is_fully_connected());
     }
@@ -132,7 +131,7 @@ impl NetTransport {
     #[inline(never)]
     fn start_sends(&mut self, io: &mut dyn Io) {
         self.clients.tally.end_turn(io);
-        // The end of any send resumes the clients that wait for memory.
+        // The end of any send resumes the clients that wait for their accounts.
         let may_be_quiet = !self.clients.has_waiting();
         self.connections.flush(io, |key, role| {
             let mut outgoing = match role {
@@ -163,12 +162,14 @@ impl NetTransport {
             let step =
                 ended.or_else(|| std::mem::take(&mut may_work).then(|| handshakes.pop(io.clock().now))?);
             let Some(HandshakeStep { key, received }) = step else { return };
+            let began = io.moment();
             match received {
                 Some(completion) => self.received(io, key, completion, events),
                 None => self
                     .listener
                     .begin_handshake(&mut NetContext { io, connections: &mut self.connections, events }, key),
             }
+            self.listener.handshakes.took(io.moment().since(began));
             self.connections.remove_if_gone(key);
         }
     }
@@ -232,9 +233,6 @@ impl NetTransport {
             ConnectionRole::Peer => self.peers.sent(cx, key),
             ConnectionRole::Client => self.clients.sent(cx, key),
             ConnectionRole::Unidentified | ConnectionRole::Lingering { .. } | ConnectionRole::Closed => {}
-        }
-        if self.clients.has_waiting() {
-            self.clients.resume_waiting(cx);
         }
     }
 
@@ -342,15 +340,17 @@ impl Transport for NetTransport {
 
     fn traffic(&self) -> Traffic {
         let NetTransport { peer_sent_bytes, peer_received_bytes, .. } = *self;
+        let tls = self.connections.tls.as_ref();
+        let validity = tls.and_then(|tls| tls.layers.validity());
         filled!(Traffic {
             peer_sent_bytes,
             peer_received_bytes,
             denials: self.connections.audit.refusals,
-            certificate_expiry_ms: self
-                .connections
-                .tls
-                .as_ref()
-                .and_then(|tls| Some(tls.layers.expiry()?.get())),
+            certificate_start_ms: validity.as_ref().map_or(0, |it| it.start.get()),
+            certificate_expiry_ms: validity.map(|it| it.end.get()),
+            accepts_plain: tls.is_some_and(|tls| tls.dials && !tls.is_required),
+            throttles: self.clients.accounts.throttles(),
+            throttled: self.clients.accounts.throttled(),
             ..self.clients.tally.traffic()
         })
     }
@@ -412,7 +412,8 @@ impl Transport for NetTransport {
     }
 
     fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
-        if self.ticker.is_due(io.clock().now) || self.has_irregular_work() {
+        self.clients.accounts.now = io.clock().now;
+        if self.ticker.is_due(self.clients.accounts.now) || self.has_irregular_work() {
             self.run_timers(io, events);
         }
     }
@@ -431,6 +432,14 @@ impl Transport for NetTransport {
 
     fn room(&self, to: NodeId, partition: PartitionId) -> usize {
         self.peers.room(to, partition)
+    }
+
+    fn throttled_for(&self, connection: u64) -> core::time::Duration {
+        self.clients.throttled_for(SlabKey(connection))
+    }
+
+    fn charge(&mut self, client: ClientRef, work: Work) -> bool {
+        self.clients.charge(client, work)
     }
 
     fn respond(&mut self, client: ClientRef, response: Response) {

@@ -334,9 +334,10 @@ async def cursor_behind(drill, node):
 @fault
 async def certificate_expires(drill, node):
     """The node reads its files in the directory of the CA, so the operator has nothing to copy."""
-    drill.rig.authority.issue(node.id, again=True, valid='13d')
-    days = f'round((tidelog_certificate_expiry_timestamp_seconds{{node="{node.id}"}} - time()) / 86400) == 13'
-    await watch(days, lambda: drill.prometheus.ask('query', query=days), has_numbers)
+    # A certificate begins an hour before it is issued, so this one is in the last tenth of its life.
+    drill.rig.authority.issue(node.id, again=True, valid='6min')
+    minutes = f'ceil((tidelog_certificate_expiry_timestamp_seconds{{node="{node.id}"}} - time()) / 60) == 6'
+    await watch(minutes, lambda: drill.prometheus.ask('query', query=minutes), has_numbers)
     yield Signs('certificate_expires', [node], variables={'PKI': drill.rig.authority.directory})
 
 

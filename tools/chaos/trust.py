@@ -132,6 +132,12 @@ class Run:
         await self.restart_all(mode='open')
         await self.restart_all(mode='tls', accept_plain=True)
         self.rig.secure()
+
+        async def is_named():
+            health = await self.rig.commands.health()
+            return not health['healthy'] and any(it['kind'] == 'accepts_plain' for it in health['findings'])
+
+        await until('the finding accepts_plain', is_named)
         for role in ROLES:
             right, _, subject = role.partition('-')
             await self.done(f'acl grant {role} {right} ' + (subject and f'--{subject}='))
@@ -277,6 +283,9 @@ class Run:
         for id, client, *expected in (1, None, 200, 200, 403), (2, None, 200, 403, 403), (2, 'nothing', 200, 200, 403), (2, 'admin', 200, 200, 200):
             seen = [await asyncio.to_thread(status, self.nodes[id], client, path) for path in ('/livez', '/metrics', '/debug/config')]
             require(seen == expected, 'the admin port answers wrongly', id, client, seen)
+        for path in '/metrics/logs', '/metrics/clients':
+            seen = [await asyncio.to_thread(status, self.nodes[1], client, path) for client in (None, 'nothing', 'observe', 'admin')]
+            require(seen == [403, 403, 200, 200], 'a page with names does not follow the right observe', path, seen)
 
     async def rotate(self):
         """New certificates of the same CA, and then the steps of docs/security.md to the CA of `openssl`."""

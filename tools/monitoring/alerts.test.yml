@@ -168,7 +168,7 @@ tests:
         eval_time: 7m
         exp_alerts:
           - exp_labels: {node: 2, severity: warning}
-            exp_annotations: {summary: "The certificate of node 2 expires within two weeks", runbook: docs/runbooks/certificate-expires.md}
+            exp_annotations: {summary: "The certificate of node 2 expires soon", runbook: docs/runbooks/certificate-expires.md}
 
   - name: a link is blamed only in the cluster whose nodes are well
     interval: 1m

@@ -121,5 +121,5 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The certificate of node {{ $labels.node }} expires within two weeks
+          summary: The certificate of node {{ $labels.node }} expires soon
           runbook: docs/runbooks/certificate-expires.md

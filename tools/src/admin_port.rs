@@ -17,13 +17,17 @@ use sd_notify::NotifyState;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
-use tidelog::Engine;
 use tidelog::config::Config;
-use tidelog_types::Principal;
+use tidelog::{Engine, Level};
+use tidelog_bench::clock::{self, Moment};
+use tidelog_metadata::{Answer, Query, Right};
+use tidelog_net::internal::Audit;
+use tidelog_types::{Monotonic, PartitionId, Principal, PrincipalId};
 
 /// The longest wait for the status, which the metrics of logs need.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-const PAGES: &str = "/metrics\n/metrics/logs\n/livez\n/readyz\n/debug/config\n/debug/host\n/debug/log\n";
+const PAGES: &str =
+    "/metrics\n/metrics/logs\n/metrics/clients\n/livez\n/readyz\n/debug/config\n/debug/host\n/debug/log\n";
 
 /// The node as the admin port sees it.
 pub(crate) struct AdminPort {
@@ -31,17 +35,22 @@ pub(crate) struct AdminPort {
     /// Empty while the node is being opened.
     engine: OnceLock<Engine>,
     pulse: Mutex<Pulse>,
+    started: Moment,
+    audit: Mutex<Audit>,
+    /// The last page of the logs, and the time until which it is served again.
+    logs: Mutex<Option<(Moment, Response)>>,
 }
 
 impl AdminPort {
     /// Begins to listen, if the configuration has `admin.listen`. Also returns the address.
     pub(crate) fn start(config: &Config) -> Result<(Arc<AdminPort>, Option<SocketAddr>), Failure> {
+        let (engine, pulse, audit, logs) = Default::default();
         let port =
-            Arc::new(AdminPort { config: config.clone(), engine: OnceLock::new(), pulse: Mutex::default() });
+            Arc::new(AdminPort { config: config.clone(), engine, pulse, started: clock::now(), audit, logs });
         let Some(listener) = listen(config).map_err(Failure::failed)? else { return Ok((port, None)) };
         let (address, served) = (listener.local_addr().ok(), Arc::clone(&port));
         let tls = tidelog_net::internal::credentials(config).map_err(Failure::failed)?;
-        spawn("admin", move || http::serve(&listener, tls.as_deref(), &|path, who| served.page(path, who)))?;
+        spawn("admin", move || http::serve(&listener, tls.as_deref(), &*served))?;
         Ok((port, address))
     }
 
@@ -51,6 +60,7 @@ impl AdminPort {
         notify(NotifyState::Ready);
         spawn("pulse", move || {
             while engine.ended().wait_timeout(probes::BEAT).is_none() {
+                drop(self.audit()); // it logs the count of the refusals without a line
                 self.pulse().beat(&engine.reports());
                 if self.pulse().check().is_ok() {
                     notify(NotifyState::Watchdog);
@@ -63,17 +73,61 @@ impl AdminPort {
         self.pulse.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The reason why a caller may not see a page. The port works without the consistent core, so it knows no grants.
+    /// The audit, in its current period.
+    fn audit(&self) -> std::sync::MutexGuard<'_, Audit> {
+        let mut audit = self.audit.lock().unwrap_or_else(PoisonError::into_inner);
+        audit.tick(Monotonic(clock::now().nanos_since(self.started)));
+        audit
+    }
+
+    /// The reason why a caller may not see a page. Only the pages with names need the consistent core.
     fn denial(&self, path: &str, who: Option<&Principal>) -> Option<&'static str> {
         let Config { security, admin, .. } = &self.config;
         match (path, who) {
-            ("/" | "/livez" | "/readyz", _) | ("/metrics" | "/metrics/logs", Some(_)) => None,
+            ("/" | "/livez" | "/readyz", _) | ("/metrics", Some(_)) => None,
             (_, None) if admin.tls => Some("This page needs HTTPS and a certificate of the cluster.\n"),
-            ("/metrics" | "/metrics/logs", None) => None,
+            ("/metrics", None) => None,
             (_, Some(Principal::Client(name))) if security.admins.contains(name) => None,
             _ if security.accepts_plain() => None,
+            ("/metrics/logs" | "/metrics/clients", _) => match who {
+                Some(Principal::Client(name)) if self.may_observe(name) => None,
+                _ => Some("This page needs HTTPS and the certificate of a client with the right observe.\n"),
+            },
             _ => Some("This page needs HTTPS and the certificate of a client in security.admins.\n"),
         }
+    }
+
+    /// Whether the node's copy of the core gives a client the right `observe`.
+    fn may_observe(&self, name: &str) -> bool {
+        let Some(engine) = self.engine.get() else { return false };
+        let asked = engine
+            .partition_by_id(PartitionId::CORE)
+            .query(Query::Accounts(PrincipalId::of(name)).encode(), Level::Local);
+        let answer = asked.wait_timeout(STATUS_TIMEOUT).ok().and_then(|bytes| Answer::decode(&bytes));
+        let Some(Answer::Accounts { accounts, .. }) = answer else { return false };
+        accounts
+            .iter()
+            .any(|it| it.name == name && (it.has(Right::Observe, None) || it.has(Right::Admin, None)))
+    }
+
+    /// The page that visits every replica. Callers that come while it is made share it, and it takes a fifth of the time at most.
+    fn logs(&self, engine: &Engine) -> Response {
+        let (asked, mut last) = (clock::now(), self.logs.lock().unwrap_or_else(PoisonError::into_inner));
+        if let Some((_, page)) = last.as_ref().filter(|(until, _)| asked < *until) {
+            return page.clone();
+        }
+        let page = match engine.status().wait_timeout(STATUS_TIMEOUT) {
+            Ok(status) => metrics::page(&self.config, metrics::LogMetrics::of(&status)),
+            Err(error) => Response::text(503, format!("the node gives no status: {error}\n")),
+        };
+        *last = Some((asked.after(5 * clock::now().since(asked)), page.clone()));
+        page
+    }
+}
+
+impl http::Site for AdminPort {
+    fn refused(&self, who: Option<&Principal>, from: SocketAddr, why: &str) {
+        self.audit().refused(who, from, &format!("the admin port: {why}"));
     }
 
     fn page(&self, path: &str, who: Option<&Principal>) -> Response {
@@ -95,11 +149,10 @@ impl AdminPort {
                     metrics::NodeMetrics { reports, is_live: live.is_ok(), is_ready, process },
                 )
             }
-            "/metrics/logs" => match engine.map(|engine| engine.status().wait_timeout(STATUS_TIMEOUT)) {
-                Some(Ok(status)) => metrics::page(&self.config, metrics::LogMetrics::of(&status)),
-                Some(Err(error)) => Response::text(503, format!("the node gives no status: {error}\n")),
-                None => Response::text(503, "the node is being opened\n"),
-            },
+            "/metrics/logs" => {
+                engine.map_or(Response::text(503, "the node is being opened\n"), |engine| self.logs(engine))
+            }
+            "/metrics/clients" => metrics::page(&self.config, metrics::ClientMetrics(reports)),
             "/debug/config" => Response::text(200, self.config.to_toml()),
             "/debug/host" => {
                 let host = tidelog_bench::host::Host::of(Some(&self.config.node.data_dir));

@@ -81,6 +81,7 @@ fn advice(kind: &str) -> &'static str {
         "peer_unreachable" | "peer_slow" => "Check the network between the nodes, in both directions.",
         "cursor_behind" => "Start its reader, or run `tidelog cursor delete`.",
         "quota_reached" => "Run `tidelog log trim`, or raise the quota with `tidelog log alter`.",
+        "accepts_plain" => "Remove that key once all nodes and clients use TLS, and restart the node.",
         "same_machine" => "Give them the same node.host, and restart them.",
         "healing_held" => "`tidelog node drain` moves them all the same.",
         "no_place" => "Start or add a node on another host, or free space.",
@@ -457,7 +458,8 @@ impl<'a> ClusterView<'a> {
                 SymptomKind::Damage if self.up[&node].partitions.iter().all(|it| it.damaged == 0) => {
                     Severity::Note
                 }
-                SymptomKind::QuotaReached => Severity::Note,
+                // The owner of a log decides about these.
+                SymptomKind::QuotaReached | SymptomKind::CursorBehind => Severity::Note,
                 _ => Severity::Warning,
             };
             findings.push(Finding::new(

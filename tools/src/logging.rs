@@ -3,7 +3,8 @@
 //! A thread puts its line into a bounded queue, and a separate thread writes the queue to stderr. A full
 //! pipe, a full disk or a reader that ended stops only that thread. Lines that find no room, or that stderr
 //! refuses, are counted, and the next line that gets through reports their number. The queue holds at most
-//! [`LINES_MAX`] lines of at most [`LINE_BYTES_MAX`] bytes.
+//! [`LINES_MAX`] lines of at most [`LINE_BYTES_MAX`] bytes. The audit lines that clients and strangers cause get half of it, so
+//! that they push out no other line.
 //!
 //! [`Logging`] is created once, at the beginning of `main`. Dropping it, and [`flush`], wait at most
 //! [`FLUSH_MAX`] for the queued lines.
@@ -28,18 +29,26 @@ const LINE_BYTES_MAX: usize = 4096;
 const FLUSH_MAX: Duration = Duration::from_secs(1);
 /// How often lost lines are reported again while stderr refuses even that.
 const RETRY: Duration = Duration::from_secs(1);
-/// The number of lines that are kept for a debug bundle.
+/// The number of lines that are kept for a debug bundle, and how many of them clients and strangers may have caused.
 const RECENT_MAX: usize = 1000;
+const RECENT_OF_CLIENTS_MAX: usize = 200;
 
 static QUEUE: OnceLock<LineQueue> = OnceLock::new();
 /// The last lines. Only the thread that writes to stderr adds to them.
-static RECENT: Mutex<VecDeque<Vec<u8>>> = Mutex::new(VecDeque::new());
+static RECENT: Mutex<VecDeque<(Vec<u8>, Cause)>> = Mutex::new(VecDeque::new());
 /// Whether each line is a JSON object.
 static IS_JSON: LazyLock<bool> =
     LazyLock::new(|| std::env::var("TIDELOG_LOG_FORMAT").is_ok_and(|format| format == "json"));
 
+/// The party that has caused a line.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Node,
+    Client,
+}
+
 enum Message {
-    Line(Vec<u8>),
+    Line(Vec<u8>, Cause),
     /// A flush request. The writer drops the sender once it has tried all earlier lines.
     Flush(Sender<()>),
 }
@@ -70,7 +79,7 @@ impl Logging {
         }
         // A line that cannot be written is counted here, not complained about on the stderr that just failed.
         let lines = tracing_subscriber::fmt::layer()
-            .with_writer(|| EventWriter)
+            .with_writer(EventWriter(Cause::Node))
             .with_ansi(terminal)
             .log_internal_errors(false);
         let subscriber = tracing_subscriber::registry().with(filter);
@@ -96,7 +105,7 @@ impl Drop for Logging {
 /// Queues a line as it stands, without level and time.
 pub(crate) fn say(line: &str) {
     if let Some(queue) = QUEUE.get() {
-        queue.put(bare(line));
+        queue.put(bare(line), Cause::Node);
     }
 }
 
@@ -112,16 +121,18 @@ pub(crate) fn recent() -> String {
         .lock()
         .unwrap_or_else(PoisonError::into_inner)
         .iter()
-        .map(|line| String::from_utf8_lossy(line))
+        .map(|(line, _)| String::from_utf8_lossy(line))
         .collect()
 }
 
-fn remember(line: Vec<u8>) {
+fn remember(line: Vec<u8>, cause: Cause) {
     let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
     if recent.len() == RECENT_MAX {
-        recent.pop_front();
+        let mut of_clients = (0..RECENT_MAX).filter(|at| recent[*at].1 == Cause::Client);
+        let oldest = of_clients.next().filter(|_| of_clients.count() + 1 >= RECENT_OF_CLIENTS_MAX);
+        recent.remove(oldest.unwrap_or(0));
     }
-    recent.push_back(line);
+    recent.push_back((line, cause));
 }
 
 /// Waits until everything queued so far was tried, at most [`FLUSH_MAX`]. For a
@@ -133,12 +144,31 @@ pub(crate) fn flush() {
 }
 
 /// The writer that `tracing` uses for one event.
-struct EventWriter;
+struct EventWriter(Cause);
+
+impl tracing_subscriber::fmt::MakeWriter<'_> for EventWriter {
+    type Writer = EventWriter;
+
+    fn make_writer(&self) -> EventWriter {
+        EventWriter(self.0)
+    }
+
+    fn make_writer_for(&self, event: &tracing::Metadata<'_>) -> EventWriter {
+        EventWriter(if event.name() == tidelog_net::internal::CLIENT_LINE { Cause::Client } else { self.0 })
+    }
+}
+
+/// Keeps an event on one line, so that no text in it can forge another.
+fn one_line(event: &[u8]) -> Vec<u8> {
+    let text =
+        event.trim_ascii_end().iter().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { *byte });
+    text.chain([b'\n']).collect()
+}
 
 impl Write for EventWriter {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
         if let Some(queue) = QUEUE.get() {
-            queue.put(line.to_vec());
+            queue.put(one_line(line), self.0);
         }
         Ok(line.len())
     }
@@ -162,11 +192,12 @@ impl LineQueue {
         (LineQueue { sender, lost: lost.clone() }, Drain { receiver, lost })
     }
 
-    fn put(&self, mut line: Vec<u8>) {
+    fn put(&self, mut line: Vec<u8>, cause: Cause) {
         if line.len() > LINE_BYTES_MAX {
             line = bare(&String::from_utf8_lossy(&line[..LINE_BYTES_MAX - 1]));
         }
-        if self.sender.try_send(Message::Line(line)).is_err() {
+        let is_crowded = cause == Cause::Client && Some(2 * self.sender.len()) >= self.sender.capacity();
+        if is_crowded || self.sender.try_send(Message::Line(line, cause)).is_err() {
             self.lost.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -198,9 +229,9 @@ impl Drain {
                 Err(RecvTimeoutError::Disconnected) => return,
             };
             match message {
-                Some(Message::Line(line)) => {
+                Some(Message::Line(line, cause)) => {
                     refused += u64::from(stderr.write_all(&line).is_err());
-                    remember(line);
+                    remember(line, cause);
                 }
                 Some(Message::Flush(done)) => drop(done),
                 None => {}
@@ -239,7 +270,7 @@ mod tests {
     /// Returns the output on stderr after these lines were put into a queue of `room` lines, and then drained.
     fn drained(lines: &[&str], room: usize, refusals: usize) -> String {
         let (queue, drain) = LineQueue::new(room);
-        lines.iter().for_each(|line| queue.put(line.as_bytes().to_vec()));
+        lines.iter().for_each(|line| queue.put(line.as_bytes().to_vec(), Cause::Node));
         drop(queue);
         let seen = Arc::<Mutex<String>>::default();
         drain.run(Refusing(refusals, seen.clone()));
@@ -265,6 +296,18 @@ mod tests {
     }
 
     #[test]
+    fn lines_of_clients_push_out_no_other_and_forge_none() {
+        let (queue, drain) = LineQueue::new(4 * RECENT_MAX);
+        for line in ["first of the node", "second\nof the node\n"] {
+            queue.put(one_line(line.as_bytes()), Cause::Node);
+            (0..4 * RECENT_MAX).for_each(|_| queue.put(b"flood\n".to_vec(), Cause::Client));
+        }
+        drop(queue);
+        drain.run(std::io::sink());
+        assert!(recent().contains("first of the node\n") && recent().contains("second of the node\n"));
+    }
+
+    #[test]
     fn a_line_without_end_is_cut() {
         let long = "x".repeat(LINE_BYTES_MAX + 1);
         let seen = drained(&[&long], 9, 0);
@@ -274,7 +317,7 @@ mod tests {
     #[test]
     fn a_flush_ends_though_nobody_drains() {
         let (queue, _drain) = LineQueue::new(1);
-        queue.put(b"stuck\n".to_vec());
+        queue.put(b"stuck\n".to_vec(), Cause::Node);
         queue.flush();
         assert_eq!(queue.sender.len(), 1);
     }

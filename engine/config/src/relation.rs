@@ -253,4 +253,14 @@ pub(super) static RELATIONS: &[Relation] = &[
             })
         },
     },
+    Relation {
+        rule: "in the mode tls, security.accept_plain is off (a warning)",
+        keys: &["security.accept_plain", "security.mode"],
+        warning: true,
+        check: |c| {
+            (c.security.accept_plain && c.security.dials_tls()).then(|| {
+                "gives all rights to anybody without TLS: remove it once all nodes and clients use TLS".into()
+            })
+        },
+    },
 ];

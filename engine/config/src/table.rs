@@ -324,9 +324,9 @@ configuration! {
     /// Bounds for clients and peers.
     limits: LimitsSection {
         /// Most client connections of each shard. A client connects to every shard that it uses. If the key is not set, the
-        /// number is lowered to what the process's limit on descriptors allows. When another client connects, the client
-        /// that has been idle longest (for a second at least) is closed with a reason. If none is idle, the new
-        /// client is refused. Peers have slots of their own. Each connection takes a descriptor: the node checks at
+        /// number is lowered to what the process's limit on descriptors allows. At the limit, a new connection replaces
+        /// one of the client that has most, or one that has been idle for a second. Otherwise it is
+        /// refused. Peers have slots of their own. Each connection takes a descriptor: the node checks at
         /// its start that connections, WAL and peers fit the limit of the process.
         client_connections: usize = Node, Count(1, 5_000), Given("1024");
 
@@ -340,7 +340,7 @@ configuration! {
 
         /// Most memory for all client connections together, divided evenly among the shards: unanswered requests,
         /// unsent answers, and the parts of large requests that have arrived. Above it, the node does not read from
-        /// clients until answers were sent; the client that has waited longest always goes on. Requests that have not
+        /// clients until answers were sent. With TLS, each client gets a fair share. Requests that have not
         /// arrived whole hold at most a quarter of it, reads and their answers at most half.
         client_bytes: usize = Node, Size(FLIGHT_BYTES_MIN, 64 * GIB, 1), Given("256MiB");
 

@@ -1,23 +1,26 @@
 //! The rights and quotas of clients.
 //!
 //! The core only stores rights. Each node checks requests against its own copy. The core itself enforces the rules that
-//! depend on its state: the owners of leases, and the quotas on logs, keys and leases.
+//! depend on its state: the owners of leases, and the quotas and [shares](Share) of logs, keys and leases.
 //!
 //! The order of fields and variants is part of the format.
 
+use crate::keys::size;
 use crate::leases::{self, Claim};
-use crate::{Command, Core};
+use crate::{Command, Core, LEASES_MAX, RESOURCES_MAX, SPACE_BYTES_MAX, Share};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{Principal, PrincipalId};
 
 /// The name under which the quota of all clients is kept, for each limit that they do not have themselves.
 pub const EVERY_CLIENT: &str = "*";
 /// Most clients that have rights or a quota, or are revoked.
 const ACCOUNTS_MAX: usize = 4096;
-/// Most grants of one client, and most bytes of a prefix. An account fits into an answer.
-const GRANTS_MAX: usize = 64;
+/// Most grants of one client.
+pub const GRANTS_MAX: usize = 64;
+/// Most bytes of the name in a grant. An account fits into an answer.
 const PREFIX_BYTES_MAX: usize = 128;
 
 /// A kind of access. Only [`Right::Admin`] includes others.
@@ -45,30 +48,67 @@ pub enum Right {
     Admin,
 }
 
-/// A right for all names that begin with a prefix.
+/// A right for one name, or for all names that begin with a prefix.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(try_from = "(u8, String)", into = "(u8, String)")]
 pub struct Grant {
     /// The right.
     pub right: Right,
-    /// The prefix. An empty one covers all names. [`Right::Observe`] and [`Right::Admin`] have no other.
-    pub prefix: String,
+    /// The name or the prefix. An empty prefix covers all names. [`Right::Observe`] and [`Right::Admin`] have no other.
+    pub name: String,
+    /// Whether the grant covers only this name.
+    pub is_exact: bool,
+}
+
+/// The bit for [`Grant::is_exact`] in the number of a right.
+const EXACT: u8 = 64;
+
+impl Grant {
+    /// Returns a right for all names that begin with `prefix`.
+    pub fn prefix(right: Right, prefix: impl Into<String>) -> Grant {
+        Grant { right, name: prefix.into(), is_exact: false }
+    }
+
+    /// Returns a right for one name.
+    pub fn exact(right: Right, name: impl Into<String>) -> Grant {
+        Grant { right, name: name.into(), is_exact: true }
+    }
+
+    /// Whether the grant is for this name.
+    pub fn covers(&self, name: &[u8]) -> bool {
+        if self.is_exact { name == self.name.as_bytes() } else { name.starts_with(self.name.as_bytes()) }
+    }
+}
+
+impl From<Grant> for (u8, String) {
+    fn from(Grant { right, name, is_exact }: Grant) -> (u8, String) {
+        (right as u8 | if is_exact { EXACT } else { 0 }, name)
+    }
+}
+
+impl TryFrom<(u8, String)> for Grant {
+    type Error = postcard::Error;
+
+    fn try_from((code, name): (u8, String)) -> postcard::Result<Grant> {
+        Ok(Grant { right: postcard::from_bytes(&[code & !EXACT])?, name, is_exact: code & EXACT != 0 })
+    }
 }
 
 /// The grant as the arguments of `tidelog acl grant`.
 impl core::fmt::Display for Grant {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         let words = match self.right {
-            Right::ReadLogs => "read --logs",
-            Right::AppendLogs => "append --logs",
-            Right::OwnLogs => "own --logs",
-            Right::ReadKeys => "read --keys",
-            Right::WriteKeys => "write --keys",
-            Right::ReadResources => "read --resources",
-            Right::WriteResources => "write --resources",
+            Right::ReadLogs => "read --log",
+            Right::AppendLogs => "append --log",
+            Right::OwnLogs => "own --log",
+            Right::ReadKeys => "read --key",
+            Right::WriteKeys => "write --key",
+            Right::ReadResources => "read --resource",
+            Right::WriteResources => "write --resource",
             Right::Observe => return f.write_str("observe"),
             Right::Admin => return f.write_str("admin"),
         };
-        write!(f, "{words} {:?}", self.prefix)
+        write!(f, "{words}{} {:?}", if self.is_exact { "" } else { "s" }, self.name)
     }
 }
 
@@ -133,8 +173,12 @@ pub struct Account {
 impl Account {
     /// Whether the client has a right for this name. With `None`, a right for any name is enough.
     pub fn has(&self, right: Right, name: Option<&[u8]>) -> bool {
-        let covers = |grant: &Grant| name.is_none_or(|name| name.starts_with(grant.prefix.as_bytes()));
-        self.grants.iter().any(|grant| grant.right == right && covers(grant))
+        self.grants.iter().any(|grant| grant.right == right && name.is_none_or(|name| grant.covers(name)))
+    }
+
+    /// Whether the client has a right for all names that begin with `prefix`.
+    pub fn has_all(&self, right: Right, prefix: &[u8]) -> bool {
+        self.grants.iter().any(|grant| grant.right == right && !grant.is_exact && grant.covers(prefix))
     }
 }
 
@@ -183,6 +227,18 @@ impl Access {
         accounts.filter_map(|account| account.quotas.get(&quota).copied()).next()
     }
 
+    /// Whether a client has the right to hold a lease.
+    pub(crate) fn may_hold(
+        &self,
+        client: PrincipalId,
+        (Claim::Resource(name) | Claim::Group(name)): &Claim,
+    ) -> bool {
+        let has_right = |it: &Arc<Account>| {
+            it.has(Right::WriteResources, Some(name.as_bytes())) || it.has(Right::Admin, None)
+        };
+        client == PrincipalId::NONE || self.accounts.get(&client).is_some_and(has_right)
+    }
+
     /// The accounts from this id on.
     pub(crate) fn from(&self, first: PrincipalId) -> impl Iterator<Item = &Account> {
         self.accounts.range(first..).map(|(_, account)| &**account)
@@ -223,10 +279,13 @@ impl Access {
         let longest =
             |right| if matches!(right, Right::Observe | Right::Admin) { 0 } else { PREFIX_BYTES_MAX };
         if account.grants.len() > GRANTS_MAX
-            || account.grants.iter().any(|it| it.prefix.len() > longest(it.right))
+            || account
+                .grants
+                .iter()
+                .any(|it| it.name.len() > longest(it.right) || it.is_exact && it.name.is_empty())
         {
             return Err(format!(
-                "a client has at most {GRANTS_MAX} grants, with prefixes of at most {PREFIX_BYTES_MAX} bytes. The rights observe and admin have no prefix"
+                "a client has at most {GRANTS_MAX} grants, with prefixes of at most {PREFIX_BYTES_MAX} bytes, or names of 1 to as many. The rights observe and admin have neither"
             ));
         }
         let accounts = Arc::make_mut(&mut self.accounts);
@@ -236,6 +295,9 @@ impl Access {
         Ok(())
     }
 }
+
+/// Each partition needs an election when it is created, and when its leader fails. Only an admin knows how many the hosts can bear.
+const PARTITIONS_WITHOUT_QUOTA: u64 = 1024;
 
 /// The number of things that each client owns.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -272,22 +334,83 @@ pub(crate) fn check(
         Some(lease) if lease.owner != by => Err(format!("lease {id} belongs to another principal")),
         _ => Ok(()),
     };
-    let claims = |claim: Claim, holder: &str| match leases.held_by(&claim, holder) {
+    // A quota replaces the client's fair share, but does not open the reserve.
+    let shares = |what: &str,
+                  quota: Option<Quota>,
+                  own: &dyn Fn() -> u64,
+                  more: u64,
+                  [used, capacity]: [u64; 2]| {
+        // Most requests would be fair even if the client had everything, so its rows need not be counted.
+        let all = Share { own: used + more, used: used + more, capacity: Share::unreserved(capacity) };
+        let has_quota = || quota.is_some_and(|quota| access.limit(by, quota).is_some());
+        if more == 0
+            || all.may_keep()
+            || has_quota() && all.used <= all.capacity
+            || (Share { own: own() + more, ..all }).may_keep()
+        {
+            return Ok(());
+        }
+        Err(format!(
+            "this client has {} {what}, and {more} more would exceed its share: {used} of {capacity} are in use, and the rest is kept for others. Free some",
+            own()
+        ))
+    };
+    let claims = |claim: Claim, holder: &str, tasks: u32| match leases.held_by(&claim, holder) {
+        _ if !access.may_hold(by, &claim) => Err("this client may not hold the resource".into()),
         Some(id) => uses(id),
-        None => within(by, Quota::Leases, &|| leases.owned.by(by) + 1),
+        None => {
+            within(by, Quota::Leases, &|| leases.owned.by(by) + 1)?;
+            shares("leases", Some(Quota::Leases), &|| leases.owned.by(by), 1, [leases.count, LEASES_MAX])?;
+            let (more, quota) = (
+                leases.free_resources(&claim, tasks),
+                matches!(claim, Claim::Resource(_)).then_some(Quota::Leases),
+            );
+            shares(
+                "resources and tasks",
+                quota,
+                &|| leases.held.by_owner.by(by),
+                more,
+                [leases.held.count, RESOURCES_MAX],
+            )
+        }
     };
     let logs_of = |owner| map.logs().filter(move |log| log.owner == owner);
     let adds_partitions = |owner, more: u32| {
-        let counts = || logs_of(owner).map(|log| log.partitions.len()).chain([more]);
-        within(owner, Quota::Partitions, &|| counts().map(u64::from).sum())
+        let own = || logs_of(owner).map(|log| u64::from(log.partitions.len())).sum();
+        within(owner, Quota::Partitions, &|| own() + u64::from(more))?;
+        if access.limit(owner, Quota::Partitions).is_none()
+            && own() + u64::from(more) > PARTITIONS_WITHOUT_QUOTA
+        {
+            return Err(format!(
+                "a client without a quota of partitions may have {PARTITIONS_WITHOUT_QUOTA}. An admin can give it more with `tidelog quota set`"
+            ));
+        }
+        shares(
+            "partitions",
+            Some(Quota::Partitions),
+            &own,
+            more.into(),
+            [map.partitions() as u64, PARTITIONS_MAX],
+        )
     };
     match command {
-        Command::Put { key, lease, .. } if keys.values.get(key).is_some_and(|it| it.owner == by) => {
-            uses(*lease)
+        Command::Put { key, value, lease, .. } => {
+            uses(*lease)?;
+            let before = keys.values.get(key);
+            if before.is_none_or(|it| it.owner != by) {
+                within(by, Quota::Keys, &|| keys.owned.by(by) + 1)?;
+            }
+            let more = size(key, value).saturating_sub(before.map_or(0, |it| size(key, &it.bytes)));
+            shares(
+                "bytes of keys and values",
+                None,
+                &|| keys.owned_bytes.by(by),
+                more,
+                [keys.bytes(), SPACE_BYTES_MAX],
+            )
         }
-        Command::Put { lease, .. } => uses(*lease).and(within(by, Quota::Keys, &|| keys.owned.by(by) + 1)),
-        Command::Grant { resource, holder, .. } => claims(Claim::Resource(resource.clone()), holder),
-        Command::Join { group, holder, .. } => claims(Claim::Group(group.clone()), holder),
+        Command::Grant { resource, holder, .. } => claims(Claim::Resource(resource.clone()), holder, 1),
+        Command::Join { group, holder, tasks, .. } => claims(Claim::Group(group.clone()), holder, *tasks),
         Command::Keep(ids) => ids.iter().take(crate::ITEMS_MAX).try_for_each(|id| uses(*id)),
         Command::Revoke(id) => uses(*id),
         Command::GiveBack { group, task, token } => {

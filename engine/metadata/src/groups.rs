@@ -107,6 +107,7 @@ impl Leases {
         if let Some(changed) = freed {
             self.free.remove(&free_key(changed, &claim));
         }
+        self.held.count(self.holding(&claim), -1);
         let name = name.into_bytes();
         if new > 0 {
             let tasks = vec![Task::default(); tasks as usize];
@@ -117,6 +118,7 @@ impl Leases {
             group.members.push(id);
             group.changed = id;
         });
+        self.held.count(self.holding(&claim), 1);
         Outcome::Granted { lease: id, resource }
     }
 

@@ -131,6 +131,15 @@ impl ChangeHistory {
         from > self.dropped || from > self.summary.last_of(prefix)
     }
 
+    /// The version of the change that follows the first `count` ones from `version` on.
+    pub(crate) fn version_after(&self, version: u64, count: usize) -> Option<u64> {
+        Some(
+            self.changes
+                .get(self.changes.partition_point(|change| change.version < version) + count)?
+                .version,
+        )
+    }
+
     /// The changes from this version on.
     pub(crate) fn from(&self, version: u64) -> impl Iterator<Item = &Change> {
         self.changes

@@ -40,17 +40,26 @@ pub(crate) struct Keys {
     pub(crate) values: PagedMap<Value>,
     pub(crate) history: ChangeHistory,
     pub(crate) owned: OwnershipCounts,
+    pub(crate) owned_bytes: OwnershipCounts,
     /// The total size of all entries.
     bytes: u64,
 }
 
-fn size(key: &[u8], value: &[u8]) -> u64 {
+pub(crate) fn size(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64 + ENTRY_BYTES
 }
 
 impl Keys {
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Counts an entry of this size in, with `step` 1, or out, with -1.
+    fn count(&mut self, owner: PrincipalId, bytes: u64, step: i64) {
+        let bytes = bytes.cast_signed() * step;
+        self.bytes = self.bytes.saturating_add_signed(bytes);
+        self.owned.count(owner, step);
+        self.owned_bytes.count(owner, bytes);
     }
 
     /// Sets a key. `expected` is the version that it must have, where 0 means that it must not exist. `lease` is the
@@ -86,10 +95,11 @@ impl Keys {
                 "the key space is full: all keys and values have at most {SPACE_BYTES_MAX} bytes together. Delete some"
             ));
         }
-        before.inspect(|before| self.owned.count(before.owner, -1));
-        self.owned.count(owner, 1);
+        if let Some(owner) = before.map(|before| before.owner) {
+            self.count(owner, freed, -1);
+        }
+        self.count(owner, size(&key, &value), 1);
         self.version += 1;
-        self.bytes = bytes;
         self.history.add(Change { version: self.version, key: key.clone(), value: Some(value.clone()) });
         self.values.insert(key, Value { version: self.version, bytes: value, lease, owner });
         Outcome::Done { version: self.version }
@@ -110,8 +120,7 @@ impl Keys {
         let version = self.version + 1;
         for key in keys {
             if let Some(before) = self.values.remove(key) {
-                self.bytes -= size(key, &before.1.bytes);
-                self.owned.count(before.1.owner, -1);
+                self.count(before.1.owner, size(key, &before.1.bytes), -1);
                 self.version = version;
                 self.history.add(Change { version, key: key.clone(), value: None });
             }
@@ -140,8 +149,7 @@ impl Keys {
 
     /// Adds a page of a snapshot. Returns false if the page is invalid.
     pub(crate) fn restore(&mut self, page: Page<Value>) -> bool {
-        self.bytes += page.iter().map(|entry| size(&entry.0, &entry.1.bytes)).sum::<u64>();
-        page.iter().for_each(|entry| self.owned.count(entry.1.owner, 1));
+        page.iter().for_each(|entry| self.count(entry.1.owner, size(&entry.0, &entry.1.bytes), 1));
         let known = page.iter().all(|entry| (1..=self.version).contains(&entry.1.version));
         known && self.values.append(page)
     }

@@ -169,6 +169,22 @@ pub(crate) struct Leases {
     pub(crate) count: u64,
     pub(crate) numbers: u64,
     pub(crate) owned: OwnershipCounts,
+    pub(crate) held: HeldResources,
+}
+
+/// The resources that cannot be evicted. The tasks of a group count for the owner of its oldest member.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct HeldResources {
+    pub(crate) count: u64,
+    pub(crate) by_owner: OwnershipCounts,
+}
+
+impl HeldResources {
+    pub(crate) fn count(&mut self, holding: Option<(PrincipalId, usize)>, step: i64) {
+        let Some((owner, resources)) = holding else { return };
+        self.count = self.count.saturating_add_signed(resources as i64 * step);
+        self.by_owner.count(owner, resources as i64 * step);
+    }
 }
 
 /// Returns a resource's number in fences: the first 16 bytes of the SHA-256 of its name, with the highest bit set.
@@ -327,7 +343,31 @@ impl Leases {
         }
         self.granted.note(number, id, owner);
         self.resources.insert(resource.into_bytes(), Resource { lease: id, changed: id });
+        self.held.count(self.holding(&claim), 1);
         Outcome::Granted { lease: id, resource: number }
+    }
+
+    /// The client for which a claim counts, and the number of its resources, unless it is free.
+    pub(crate) fn holding(&self, claim: &Claim) -> Option<(PrincipalId, usize)> {
+        let (lease, resources) = match claim {
+            Claim::Resource(name) => (self.resources.get(name.as_bytes())?.lease, 1),
+            Claim::Group(name) => {
+                let group = self.groups.get(name.as_bytes())?;
+                (*group.members.first()?, group.tasks.len())
+            }
+        };
+        Some((self.leases.get(&key(lease))?.owner, resources))
+    }
+
+    /// The number of resources that a new lease would take. `tasks` counts only for a new group.
+    pub(crate) fn free_resources(&self, claim: &Claim, tasks: u32) -> u64 {
+        match claim {
+            _ if self.holding(claim).is_some() => 0,
+            Claim::Resource(_) => 1,
+            Claim::Group(name) => {
+                self.groups.get(name.as_bytes()).map_or(tasks.into(), |it| it.tasks.len() as u64)
+            }
+        }
     }
 
     /// Makes room for `more` resources by evicting as few as needed, longest free first. The work is bounded by the
@@ -418,20 +458,23 @@ impl Leases {
         });
         for (claim, numbers, freed) in resources.chain(groups) {
             self.numbers += numbers as u64;
+            self.held.count(self.holding(&claim), 1);
             if let Some(changed) = freed {
                 self.free.insert(free_key(changed, &claim), claim);
             }
         }
     }
 
-    /// Renews leases. The outcome lists those that have ended.
-    pub(crate) fn keep(&mut self, ids: &[u64]) -> Outcome {
+    /// Renews leases. The outcome lists those that have ended, and those that are not `allowed` any more. These
+    /// run out by themselves, because their holders may still act on them.
+    pub(crate) fn keep(&mut self, ids: &[u64], allowed: impl Fn(&Lease) -> bool) -> Outcome {
         if ids.len() > ITEMS_MAX {
             return Outcome::Refused(format!("one command keeps at most {ITEMS_MAX} leases: send several"));
         }
         let mut lost = Vec::new();
         for id in ids {
             if self.is_invalidated(*id)
+                || !self.leases.get(&key(*id)).is_some_and(&allowed)
                 || self.leases.change(&key(*id), |lease| lease.keep(self.seconds, lease.time_ms)).is_none()
             {
                 lost.push(*id);
@@ -448,6 +491,7 @@ impl Leases {
             tidelog_types::Branch::LateExpiry.mark();
             return None;
         }
+        self.held.count(self.holding(&lease.claim), -1);
         let (_, lease) = Arc::unwrap_or_clone(self.leases.remove(&key(id))?);
         self.count -= 1;
         self.owned.count(lease.owner, -1);
@@ -464,6 +508,7 @@ impl Leases {
                 self.groups.change(name.as_bytes(), |group| group.leave(id, changed)) == Some(0)
             }
         };
+        self.held.count(self.holding(&lease.claim), 1);
         if is_free {
             self.free.insert(free_key(changed, &lease.claim), lease.claim.clone());
         }

@@ -5,7 +5,7 @@
 //!
 //! | Module | Content |
 //! |---|---|
-//! | `access` | the rights and quotas of clients |
+//! | `access`, `share` | the rights and quotas of clients, and their shares without a quota |
 //! | `catalog` | the logs: names, settings and partitions |
 //! | `ids` | the ids of partitions, and the meaning of an absent one |
 //! | `map`, `table` | the partition map: the current and the desired members of each partition |
@@ -58,12 +58,13 @@ mod plan;
 mod query;
 mod register;
 mod ring;
+mod share;
 mod stalls;
 mod strays;
 mod table;
 mod voters;
 
-pub use access::{Access, Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
+pub use access::{Access, Account, AccountChange, EVERY_CLIENT, GRANTS_MAX, Grant, Quota, Right};
 pub use catalog::{
     FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, OrphanPartition, check_log_name,
 };
@@ -93,6 +94,7 @@ pub use query::{
 };
 pub use register::{DirectoryStatement, Register, RegisteredNode, Site, Statement};
 pub use ring::HashRing;
+pub use share::Share;
 pub use stalls::{Stall, stalls};
 pub use strays::LearnerTracker;
 pub use table::{Eras, PartitionEntry};
@@ -211,7 +213,9 @@ impl Core {
                 self.end_invalidated(at, &Claim::Group(group.clone()), &holder);
                 self.leases.join(at, group, tasks, (holder, by), time_ms)
             }
-            Command::Keep(ids) => self.leases.keep(&ids),
+            Command::Keep(ids) => {
+                self.leases.keep(&ids, |lease| self.map.access().may_hold(lease.owner, &lease.claim))
+            }
             Command::Revoke(id) => {
                 self.end_lease(at, id, None);
                 Outcome::Done { version: self.keys.version }

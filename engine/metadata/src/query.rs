@@ -349,16 +349,23 @@ fn changes(space: &Keys, prefix: &[u8], from: u64) -> Option<Answer> {
         tidelog_types::Branch::WatchCompacted.mark();
         return Some(Answer::Compacted { first });
     }
-    let matching = space.history.from(from).filter(|change| change.key.starts_with(prefix)).cloned();
-    let (mut changes, rest) = fitting(matching);
-    let mut next = space.version + 1;
+    // An answer searches a bounded part of the history, and at least one whole version.
+    let oldest = space.history.from(from).next().map_or(0, |change| change.version);
+    let beyond =
+        space.history.version_after(from, SAID_AFTER as usize).map(|version| version.max(oldest + 1));
+    let mut next = beyond.unwrap_or(space.version + 1);
+    let searched = space.history.from(from).take_while(|change| change.version < next);
+    let (mut changes, rest) = fitting(searched.filter(|change| change.key.starts_with(prefix)).cloned());
     tidelog_types::Branch::WatchAnswerFull.mark_if(rest.is_some());
     if let Some(rest) = rest {
         changes.retain(|change| change.version < rest.version);
         next = rest.version;
     }
     let bytes = || space.history.from(from).map(history::size).sum::<usize>();
-    (!changes.is_empty() || next.saturating_sub(from) >= SAID_AFTER || bytes() >= history::BYTES_MAX / 16)
+    (!changes.is_empty()
+        || beyond.is_some()
+        || next.saturating_sub(from) >= SAID_AFTER
+        || bytes() >= history::BYTES_MAX / 16)
         .then_some(Answer::Changes { changes, next })
 }
 
@@ -505,6 +512,21 @@ mod tests {
             _ => None,
         };
         assert_eq!((get(&[b'a', 3]), get(b"a")), (Some((6000, 4)), None));
+    }
+
+    #[test]
+    fn an_old_watch_searches_a_bounded_part_of_the_history_and_misses_nothing() {
+        let mut space = Keys::default();
+        for n in 1..=3000 {
+            space.put(vec![if n % 1025 == 0 { b'a' } else { b'b' }], vec![], None, 0, Default::default());
+        }
+        let ask = |from| match changes(&space, b"a", from) {
+            Some(Answer::Changes { changes, next }) => {
+                (Vec::from_iter(changes.iter().map(|it| it.version)), next)
+            }
+            other => panic!("{other:?}"),
+        };
+        assert_eq!([1, 1025, 2049].map(ask), [(vec![], 1025), (vec![1025], 2049), (vec![2050], 3001)]);
     }
 
     #[test]

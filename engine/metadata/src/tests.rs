@@ -368,8 +368,16 @@ fn changes_of_other_keys_do_not_end_a_watch() {
     log.put("quiet/b", 0);
     let mut restored = Log::new();
     restored.0.restore(&mut log.0.save()).unwrap();
-    let Some(Answer::Changes { changes, next: 40_003 }) = restored.changes("quiet/", 2) else { panic!() };
-    assert_eq!(changes.iter().map(|change| change.version).collect::<Vec<_>>(), [40_002]);
+    let (mut from, mut versions) = (2, Vec::new());
+    while from != 40_003 {
+        let Some(Answer::Changes { changes, next }) = restored.changes("quiet/", from) else {
+            panic!("{from}")
+        };
+        assert!(next > from);
+        versions.extend(changes.iter().map(|change| change.version));
+        from = next;
+    }
+    assert_eq!(versions, [40_002]);
     for (prefix, from) in [("quiet/", 1), ("quiet", 2), ("", 2)] {
         assert!(matches!(restored.changes(prefix, from), Some(Answer::Compacted { .. })), "{prefix}");
     }

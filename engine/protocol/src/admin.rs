@@ -2,7 +2,7 @@
 //!
 //! The order of variants and fields is the wire format (`docs/formats/wire.md`). New variants come last.
 
-use crate::{AuditPolicy, Permission, RequestProfile};
+use crate::{AuditPolicy, Cost, Permission, RequestProfile};
 use tidelog_types::{Address, Generation, Index, NodeId, PartitionId, Position};
 
 /// An operator's order.
@@ -102,7 +102,7 @@ impl Admin {
             }
             Admin::Raise => ("raise the feature level", Always, None),
         };
-        RequestProfile { verb, permission: Permission::Admin, audited, cost_bytes: 0, partition }
+        RequestProfile { verb, permission: Permission::Admin, audited, cost: Cost::call(20), partition }
     }
 
     /// Whether a decoded order may reach a shard. The frame bounds its lists, and the replica judges them.

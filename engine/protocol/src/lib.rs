@@ -38,7 +38,7 @@ pub use batch::Batch;
 pub use error::{Outcome, RequestError, SessionScope};
 pub use histogram::Histogram;
 pub use operation::{Bounds, Cursor, Description, Expiry, Operation, TakenOver};
-pub use profile::{AuditPolicy, Permission, RequestProfile, STATUS_CHARGE};
+pub use profile::{AuditPolicy, Cost, Permission, Place, RequestProfile, STATUS_CHARGE};
 pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 pub use reply::{Appended, DamagedAnswer, Page, Record, Records, Reply, Response};

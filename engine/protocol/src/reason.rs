@@ -12,6 +12,10 @@ pub enum BusyReason {
     DiskFull,
     /// The consistent core has not granted the token of the append, as far as this node knows.
     NotGranted,
+    /// The client has its share of the shard's places for tails and watches.
+    Waits,
+    /// The client has written its share of the audit in this second.
+    Audit,
 }
 
 impl core::fmt::Display for BusyReason {
@@ -20,6 +24,8 @@ impl core::fmt::Display for BusyReason {
             BusyReason::Load => "too much is in flight",
             BusyReason::Transferring => "the leadership is being transferred",
             BusyReason::DiskFull => "the disk is full",
+            BusyReason::Waits => "this client has its share of the places for tails and watches",
+            BusyReason::Audit => "this client has had its share of audited requests in this second",
             BusyReason::NotGranted => {
                 "the consistent core has not granted the token, as far as this node knows"
             }

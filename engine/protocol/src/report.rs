@@ -182,6 +182,18 @@ pub struct Traffic {
     pub denials: u64,
     /// The time at which the node's certificate expires, in milliseconds since 1970, if it has one.
     pub certificate_expiry_ms: Option<u64>,
+    /// The time from which that certificate is valid.
+    #[serde(skip)]
+    pub certificate_start_ms: u64,
+    /// Whether the node is in the mode `tls`, and still accepts connections without TLS.
+    #[serde(skip)]
+    pub accepts_plain: bool,
+    /// How often clients have met each limit of their accounts.
+    #[serde(skip)]
+    pub throttles: Vec<(&'static str, u64)>,
+    /// The 64 highest of these counts by principal and limit.
+    #[serde(skip)]
+    pub throttled: Vec<(String, &'static str, u64)>,
 }
 
 /// The replicas of a shard, including that of the consistent core. A shard counts 4,000 of them in a second.
@@ -257,10 +269,12 @@ pub enum SymptomKind {
     PartitionStuck,
     /// A cursor holds many bytes back.
     CursorBehind,
-    /// The node's certificate expires within two weeks, or has expired.
+    /// The node's certificate is near the end of its life, or has expired.
     CertificateExpires,
     /// A partition has reached its log's quota, and refuses appends.
     QuotaReached,
+    /// The node is in the mode `tls`, but gives all rights to connections without TLS.
+    AcceptsPlain,
     /// A kind that only a later version knows.
     #[default]
     #[serde(other)]
@@ -269,7 +283,7 @@ pub enum SymptomKind {
 
 impl SymptomKind {
     /// The kinds that this version reports, with their names in JSON, metrics and the log.
-    pub const NAMES: [(SymptomKind, &str); 12] = [
+    pub const NAMES: [(SymptomKind, &str); 13] = [
         (SymptomKind::DiskFull, "disk_full"),
         (SymptomKind::NodeSlow, "node_slow"),
         (SymptomKind::DiskSlow, "disk_slow"),
@@ -282,6 +296,7 @@ impl SymptomKind {
         (SymptomKind::CursorBehind, "cursor_behind"),
         (SymptomKind::CertificateExpires, "certificate_expires"),
         (SymptomKind::QuotaReached, "quota_reached"),
+        (SymptomKind::AcceptsPlain, "accepts_plain"),
     ];
 
     /// Its name.

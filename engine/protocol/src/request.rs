@@ -318,7 +318,11 @@ impl Request {
     /// The partition that the request is sent to; none for a request that concerns the node.
     #[inline]
     pub fn partition(&self) -> Option<PartitionId> {
-        self.profile().partition
+        match self {
+            // The compiler would keep the arithmetic of an append's cost.
+            Request::Write(write) => Some(write.partition()),
+            Request::Read(_) | Request::Admin(_) => self.profile().partition,
+        }
     }
 }
 

@@ -19,7 +19,7 @@ use tidelog_types::{
     Address, DirectoryKey, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, WallMs,
 };
 
-use crate::request::{Request, Response, Traffic};
+use crate::request::{Request, Response, Start, Traffic};
 
 /// The maximum number of connections that a node keeps open only to deliver a refusal.
 pub const REFUSED_CONNECTIONS_MAX: usize = 256;
@@ -213,6 +213,17 @@ impl ClientRef {
     }
 }
 
+/// Further work for a client's request, which its account must allow first.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Work {
+    /// A read of records from this place on. If it is not allowed, the transport has taken the request back.
+    Read(Start),
+    /// An evaluation of a query. If it is not allowed, the transport has taken the request back.
+    Query,
+    /// A hop to another shard, which takes this many places. If it is not allowed, the shard answers the request.
+    Hop(usize),
+}
+
 /// A node that was found at the address that it states.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DiscoveredNode {
@@ -321,7 +332,7 @@ pub enum TransportEvent {
         /// The read.
         client: ClientRef,
     },
-    /// A client's connection is closed. Its requests need not be answered.
+    /// A client's connection is closed. Its requests count against its account until they are answered.
     ClientGone {
         /// The connection.
         connection: u64,
@@ -377,6 +388,15 @@ pub trait Transport {
     fn send_heartbeat(&mut self, to: PeerShard, heartbeat: ShardHeartbeat);
     /// Bytes about a partition that may still be queued to a peer before `send` refuses bulk data.
     fn room(&self, to: NodeId, partition: PartitionId) -> usize;
+    /// Charges work to a client's account. Returns whether the shard may do it. The shard forgets a request that the
+    /// transport has taken back, and gets it again later.
+    fn charge(&mut self, _: ClientRef, _: Work) -> bool {
+        true
+    }
+    /// The time for which a client's connection was not read from, because it waited for its account.
+    fn throttled_for(&self, _connection: u64) -> core::time::Duration {
+        core::time::Duration::ZERO
+    }
     /// Queues an answer.
     fn respond(&mut self, client: ClientRef, response: Response);
     /// Sends everything queued at the end of the turn, gathered into one send per connection.

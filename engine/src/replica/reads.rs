@@ -18,6 +18,7 @@ use super::read_queue::{Condition, READS_WAITING_MAX, ReadQueue, RoundWaiter, Wa
 use super::repairer::Repairer;
 use super::writes::{TRANSFERRING, restoring};
 use crate::mailbox::inbox::RETRY_AFTER;
+use crate::model::transport::Work;
 use crate::request::{
     Bounds, InvalidReason, Level, Records, Reply, RequestError, Response, Start, UnavailableReason, Until,
 };
@@ -132,6 +133,9 @@ impl<'a> ReadHandler<'a> {
 
     /// Answers a read whose required entries the state machine has applied.
     fn answer_applied(&mut self, cx: &mut Context<'_>, mut wanted: PendingRead) {
+        if wanted.query.is_some() && !wanted.charge(cx.transport, Work::Query) {
+            return;
+        }
         if let Some(query) = &wanted.query {
             if let Some(answer) = self.applier.answer_query(self.id, query) {
                 return self.answer_query(cx, wanted, answer, self.applier.applied(self.replica));
@@ -330,8 +334,10 @@ impl<'a> ReadHandler<'a> {
         if self.queue.may_ask_again(cx.clock.now, marks.applied) {
             let mut queries = 0;
             while let Some(wanted) = self.queue.pop(Condition::Answer, marks.applied.0) {
+                let before = self.queue.parked();
                 self.answer_applied(cx, wanted);
-                queries += 1;
+                // A query that its client's account has taken back must not delay those of others.
+                queries += u32::from(self.queue.parked() > before);
             }
             self.queue.asked_again(cx.clock.now, queries);
         }
@@ -459,6 +465,10 @@ impl<'a> ReadHandler<'a> {
         wanted: PendingRead,
     ) -> Result<usize, PendingRead> {
         let Some((mut wanted, first)) = self.locate(cx, wanted) else { return Ok(0) };
+        let from = At::new(first, extent::bounds(self.replica).era).into();
+        if !wanted.charge(cx.transport, Work::Read(from)) {
+            return Ok(0);
+        }
         let (high_water, sequenced) = (self.replica.marks().high_water, cx.wal.sequenced(self.id));
         let (seek, needed) = match wanted.from {
             Start::Time(time) => (Seek::Time(time), high_water),

@@ -146,6 +146,11 @@ impl PartitionReplica {
         if let Some(error) = self.refusal_of_session(cx, key) {
             return cx.respond(origin, Err(error));
         }
+        let owner = PrincipalId::of_session(key);
+        self.replica.environment_mut().shares_sessions = cx
+            .catalog
+            .map(|map| map.access())
+            .is_some_and(|it| it.knows(owner) && it.limit(owner, Quota::Sessions).is_none());
         match self.replica.propose(cx.clock, Proposal::OpenSession { key, terms }, &mut cx.scratch.effects) {
             Ok(admitted) => {
                 let position = admitted.receipt().position;
@@ -461,7 +466,7 @@ impl PartitionReplica {
             Refused::Transferring => TRANSFERRING,
             Refused::SessionsFull { until_ms } => RequestError::SessionsFull {
                 scope: SessionScope::Partition,
-                limit: SESSIONS_MAX as u64,
+                limit: SESSIONS_MAX as u64 >> u32::from(self.replica.status().environment.shares_sessions),
                 retry_after: Duration::from_millis(until_ms),
             },
             Refused::FencesFull => RequestError::FencesFull { limit: OWN_FENCES_MAX as u64 },

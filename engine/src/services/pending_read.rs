@@ -1,6 +1,7 @@
 //! A client's read, from its arrival to its answer.
 
 use crate::mailbox::origin::Origin;
+use crate::model::transport::{Transport, Work};
 use crate::request::{Level, Start, Until, WaitPolicy};
 use bytes::Bytes;
 use std::time::Duration;
@@ -72,8 +73,13 @@ impl PendingRead {
         self.origin.is_awaited() || self.others.iter().any(Origin::is_awaited)
     }
 
+    /// Charges work to the readers, and forgets those whose requests the transport takes back. Returns `false` if none is left.
+    pub(crate) fn charge(&mut self, transport: &mut dyn Transport, work: Work) -> bool {
+        self.forget(|origin| matches!(origin, Origin::Client(client) if !transport.charge(*client, work)))
+    }
+
     /// Forgets the readers that are gone. Returns `false` if none is left.
-    pub(crate) fn forget(&mut self, gone: &impl Fn(&Origin) -> bool) -> bool {
+    pub(crate) fn forget(&mut self, mut gone: impl FnMut(&Origin) -> bool) -> bool {
         self.others.retain(|origin| !gone(origin));
         !gone(&self.origin) || self.others.pop().map(|other| self.origin = other).is_some()
     }

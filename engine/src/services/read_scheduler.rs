@@ -70,6 +70,10 @@ impl ReadFor {
     }
 }
 
+fn queue_of(wanted: &PendingRead) -> usize {
+    usize::from(matches!(wanted.origin, Origin::Client(_)))
+}
+
 /// The reads of a shard that are queued or in flight.
 #[derive(Debug, Default)]
 pub(crate) struct ReadScheduler {
@@ -81,8 +85,11 @@ pub(crate) struct ReadScheduler {
     clients: usize,
     /// The maximum bytes of the clients' reads in flight.
     client_bytes: usize,
-    /// The queued reads of clients.
-    waiting: VecDeque<(PartitionId, PendingRead)>,
+    /// The queued reads from the inbox, and those of this shard's connections. The queues take turns, because no account
+    /// here can stop the reads that another shard has forwarded.
+    waiting: [VecDeque<(PartitionId, PendingRead)>; 2],
+    /// The queue that is asked first.
+    next_queue: usize,
     repairs: usize,
     fetches: usize,
     in_flight: BTreeMap<ReadId, ReadFor>,
@@ -207,10 +214,10 @@ impl ReadScheduler {
     /// Queues a client's read, or returns it if the queue is full.
     #[allow(clippy::result_large_err)] // the read itself, given back
     pub(crate) fn wait(&mut self, partition: PartitionId, wanted: PendingRead) -> Result<(), PendingRead> {
-        if self.waiting.len() >= WAITING_MAX {
+        if self.waiting() >= WAITING_MAX {
             return Err(wanted);
         }
-        self.waiting.push_back((partition, wanted));
+        self.waiting[queue_of(&wanted)].push_back((partition, wanted));
         Ok(())
     }
 
@@ -222,11 +229,12 @@ impl ReadScheduler {
     /// Takes the first queued read, unless the turn has reached its limits.
     pub(crate) fn next_waiting(&mut self) -> Option<(PartitionId, PendingRead)> {
         if self.turn_reads >= TURN_READS_MAX || self.turn_bytes >= TURN_BYTES_MAX {
-            self.has_backlog = !self.waiting.is_empty();
+            self.has_backlog = self.waiting() > 0;
             return None;
         }
         self.turn_reads += 1;
-        self.waiting.pop_front()
+        self.next_queue ^= 1;
+        self.waiting[self.next_queue ^ 1].pop_front().or_else(|| self.waiting[self.next_queue].pop_front())
     }
 
     /// Counts the bytes that a queued read has used against the limit of the turn.
@@ -236,25 +244,26 @@ impl ReadScheduler {
 
     /// Puts a read back at the front of the queue.
     pub(crate) fn wait_first(&mut self, partition: PartitionId, wanted: PendingRead) {
-        self.waiting.push_front((partition, wanted));
+        self.next_queue = queue_of(&wanted);
+        self.waiting[self.next_queue].push_front((partition, wanted));
     }
 
     /// The disk reads in flight and the queued reads, with their bounds.
     pub(crate) fn queues(&self) -> [QueueLevel; 2] {
         [
             QueueLevel::new("disk_reads", self.in_flight.len(), READS_MAX),
-            QueueLevel::new("queued_reads", self.waiting.len(), WAITING_MAX),
+            QueueLevel::new("queued_reads", self.waiting(), WAITING_MAX),
         ]
     }
 
     /// The number of queued reads of clients.
     pub(crate) fn waiting(&self) -> usize {
-        self.waiting.len()
+        self.waiting[0].len().wrapping_add(self.waiting[1].len())
     }
 
     /// Removes the queued reads that nobody waits for any more.
     pub(crate) fn forget(&mut self, gone: impl Fn(&Origin) -> bool) {
-        self.waiting.retain_mut(|(_, wanted)| wanted.forget(&gone));
+        self.waiting.iter_mut().for_each(|queue| queue.retain_mut(|(_, wanted)| wanted.forget(&gone)));
     }
 
     /// Counts a new request for damaged entries. Returns `false` if there are too many.
@@ -294,7 +303,9 @@ impl ReadScheduler {
             ReadFor::Client { wanted, .. } => Some(wanted),
             _ => None,
         });
-        in_flight.chain(self.waiting.drain(..).map(|(_, wanted)| wanted)).collect()
+        in_flight
+            .chain(std::mem::take(&mut self.waiting).into_iter().flatten().map(|(_, wanted)| wanted))
+            .collect()
     }
 }
 

@@ -11,7 +11,6 @@ use super::lifecycle::stop::Stop;
 use super::requests::siblings::Siblings;
 use super::status::monitor::SymptomInputs;
 use super::{Shard, newest_timestamp};
-use crate::mailbox::origin::Origin;
 use crate::model::error::Error;
 use crate::model::transport::{ClientRef, TransportEvent};
 use crate::model::view::ShardEvent;
@@ -148,9 +147,9 @@ impl Shard {
             TransportEvent::ClientGone { connection } => {
                 self.siblings.iter_mut().for_each(|siblings| siblings.forget(connection));
                 if let Some(open) = self.state.open_mut() {
-                    open.forget_readers(
-                        |origin| matches!(origin, Origin::Client(of) if of.connection == connection),
-                    );
+                    open.cancel_reads(&mut *self.network.transport, &|client| {
+                        client.connection == connection
+                    });
                 }
             }
             TransportEvent::Peer { .. } | TransportEvent::Request { .. } => {

@@ -466,7 +466,7 @@ impl Shard {
         if self.inbox.take_dropped()
             && let Some(open) = self.state.open_mut()
         {
-            open.cancel_reads(&mut *self.network.transport, Vec::new());
+            open.cancel_reads(&mut *self.network.transport, &|_| false);
         }
         if self.state.open().is_some_and(|open| open.replicas.has_deliveries()) {
             self.with_replicas(io, Replicas::deliver);
@@ -753,7 +753,10 @@ impl Shard {
         if !cancelled.is_empty()
             && let Some(open) = self.state.open_mut()
         {
-            open.cancel_reads(&mut *self.network.transport, cancelled);
+            cancelled.sort_unstable();
+            open.cancel_reads(&mut *self.network.transport, &|client| {
+                cancelled.binary_search(client).is_ok()
+            });
         }
     }
 

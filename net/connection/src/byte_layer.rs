@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use core::fmt::Debug;
+use core::ops::Range;
 use std::path::Path;
 use tidelog_types::{DirectoryKey, NodeId, Principal, WallMs};
 
@@ -69,6 +70,6 @@ pub trait LayerFactory: Debug + Send + Sync {
     /// The reason why the key cannot be used.
     fn open_directory(&self, dir: &Path) -> Result<DirectoryKey, String>;
 
-    /// The time at which the certificate in use expires, if that is known.
-    fn expiry(&self) -> Option<WallMs>;
+    /// The time for which the certificate in use and its chain are valid, if that is known.
+    fn validity(&self) -> Option<Range<WallMs>>;
 }

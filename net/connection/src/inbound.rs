@@ -135,6 +135,11 @@ impl Inbound {
         Ok((self.awaits == AwaitedPart::Nothing).then_some(self.header))
     }
 
+    /// The kind of the frame that is arriving, once [`Self::frame`] has seen its header.
+    pub fn arriving(&self) -> Option<FrameKind> {
+        (self.awaits != AwaitedPart::Header).then_some(self.header.kind)
+    }
+
     /// Checks the parts of the current frame that have arrived.
     fn parse(&mut self) -> Result<(), WireError> {
         if self.awaits == AwaitedPart::Header {

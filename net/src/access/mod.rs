@@ -1,4 +1,4 @@
-//! The gate that every client and every request passes: rights, revocations, and the quotas on connections and bytes.
+//! The gate that every client and every request passes: rights, revocations and the audit.
 //!
 //! The shard that has the connection decides, by its node's copy of the consistent core. It writes the principal into
 //! the request, where that matters later. So the principal travels with the request to other shards and into the log.
@@ -7,8 +7,8 @@
 
 mod needs;
 
-use crate::audit;
-use crate::wire::RefusalCode;
+use crate::accounts::{Rank, Terms};
+use crate::audit::{self, Audit};
 use core::time::Duration;
 use needs::{GrantSubject, Requirement};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,15 +16,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tidelog::internal::roster::Roster;
 use tidelog_connection::ProvenIdentity;
-use tidelog_metadata::{Account, Command, Grant, PartitionLifecycle, PartitionMap, Quota, Right};
-use tidelog_protocol::frame::{HEADER_BYTES, padded};
-use tidelog_protocol::{
-    AuditPolicy, Batch, Operation, Read, Request, RequestError, UnavailableReason, Write,
+use tidelog_metadata::{
+    Account, AccountChange, Command, Grant, PartitionLifecycle, PartitionMap, Quota, Right,
 };
-use tidelog_types::{DirectoryKey, Monotonic, Principal, PrincipalId};
+use tidelog_protocol::{
+    AuditPolicy, BusyReason, Cost, Operation, Read, Request, RequestError, UnavailableReason, Write,
+};
+use tidelog_types::{DirectoryKey, Principal, PrincipalId};
 
-/// A client may be this far ahead of its rate. It then pauses until half of that is left.
-const BURST: Duration = Duration::from_millis(10);
+/// The longest command of a client that is no admin. The core would refuse a longer one, after every node has stored it.
+const COMMAND_BYTES_MAX: usize = 64 << 10;
+const AUDIT_IS_FULL: RequestError =
+    RequestError::Busy { retry_after: Duration::from_millis(200), reason: BusyReason::Audit };
 /// The most acts that a connection remembers to have logged.
 const LOGGED_MAX: usize = 256;
 /// The most bytes of a name in a message, and the most characters of a request in an audit line.
@@ -42,9 +45,22 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Whether its bytes count against a rate.
-    pub(crate) fn has_rate(&self) -> bool {
-        matches!(self.standing, CallerRights::Client { bytes_per_second: Some(_), .. })
+    /// The name of its account, or `None` without TLS.
+    pub(crate) fn name(&self) -> Option<String> {
+        self.principal().map(Principal::to_string)
+    }
+
+    fn principal(&self) -> Option<&Principal> {
+        self.proven.as_ref().map(|proven| &proven.principal)
+    }
+
+    fn rank(&self) -> Rank {
+        match &self.standing {
+            CallerRights::Trusted => Rank::Admin,
+            CallerRights::Client(account) if account.has(Right::Admin, None) => Rank::Admin,
+            CallerRights::Client(account) if account.grants.is_empty() => Rank::Guest,
+            CallerRights::Client(_) | CallerRights::Unknown => Rank::Client,
+        }
     }
 }
 
@@ -55,18 +71,7 @@ enum CallerRights {
     Trusted,
     /// The node's copy of the rights is older than one that it has heard of.
     Unknown,
-    Client {
-        account: Arc<Account>,
-        bytes_per_second: Option<u64>,
-    },
-}
-
-/// One client's use of this shard.
-#[derive(Debug, Default)]
-struct ClientUsage {
-    connections: u64,
-    /// The time at which its rate has covered the bytes so far.
-    paid_at: Monotonic,
+    Client(Arc<Account>),
 }
 
 /// The judge of a shard's clients.
@@ -79,7 +84,6 @@ pub(crate) struct AccessGate {
     map: Option<Arc<PartitionMap>>,
     /// Whether the callers' standings may be outdated.
     has_news: bool,
-    usage: BTreeMap<PrincipalId, ClientUsage>,
 }
 
 impl AccessGate {
@@ -115,32 +119,20 @@ impl AccessGate {
         self.has_news
     }
 
-    /// Begins a review. Debts of bytes end, because the rates may have changed.
-    pub(crate) fn begin_review(&mut self) {
-        self.has_news = false;
-        self.usage.values_mut().for_each(|usage| usage.paid_at = Monotonic(0));
+    /// Like [`Self::has_news`], and counts the review as done.
+    pub(crate) fn take_news(&mut self) -> bool {
+        std::mem::take(&mut self.has_news)
     }
 
     // --- connections: each error is the reason why the connection must end ---------------------------------
 
-    pub(crate) fn enter(
-        &mut self,
-        proven: Option<ProvenIdentity>,
-        remote: SocketAddr,
-    ) -> Result<Caller, (RefusalCode, String)> {
-        let standing = self.rights_of(proven.as_ref()).map_err(|why| (RefusalCode::Denied, why))?;
+    pub(crate) fn enter(&self, proven: Option<ProvenIdentity>, remote: SocketAddr) -> Result<Caller, String> {
+        let standing = self.rights_of(proven.as_ref())?;
         let id = match &proven {
             Some(ProvenIdentity { principal: Principal::Client(name), .. }) => PrincipalId::of(name),
             _ => PrincipalId::NONE,
         };
-        let caller = Caller { proven, remote, id, standing, logged: BTreeSet::new() };
-        self.check_connections(&caller, 1).map_err(|why| (RefusalCode::TooMany, why))?;
-        self.usage.entry(id).or_default().connections += 1;
-        Ok(caller)
-    }
-
-    pub(crate) fn leave(&mut self, caller: &Caller) {
-        self.usage.entry(caller.id).and_modify(|usage| usage.connections -= 1);
+        Ok(Caller { proven, remote, id, standing, logged: BTreeSet::new() })
     }
 
     /// Brings a caller's standing up to date.
@@ -149,14 +141,14 @@ impl AccessGate {
             // Its requests wait meanwhile, and the next review compares the rights.
             (_, CallerRights::Unknown) => return Ok(()),
             // Reads that wait would outlast their right.
-            (CallerRights::Client { account: old, .. }, CallerRights::Client { account, .. })
+            (CallerRights::Client(old), CallerRights::Client(account))
                 if !old.grants.is_subset(&account.grants) =>
             {
                 return Err(format!("client {} has lost a right: connect again", account.name));
             }
             (_, standing) => caller.standing = standing,
         }
-        self.check_connections(caller, 0)
+        Ok(())
     }
 
     fn rights_of(&self, proven: Option<&ProvenIdentity>) -> Result<CallerRights, String> {
@@ -178,78 +170,65 @@ impl AccessGate {
         Ok(match self.current_map() {
             _ if self.admins.contains(name) => CallerRights::Trusted,
             None => CallerRights::Unknown,
-            Some(map) => CallerRights::Client {
-                account: account
+            Some(_) => CallerRights::Client(
+                account
                     .cloned()
                     .unwrap_or_else(|| Arc::new(tidelog_types::filled!(Account { name: name.clone() }))),
-                bytes_per_second: map.access().limit(PrincipalId::of(name), Quota::BytesPerSecond),
-            },
+            ),
         })
     }
 
-    fn check_connections(&self, caller: &Caller, more: u64) -> Result<(), String> {
+    /// The terms of a caller's account.
+    pub(crate) fn terms(&self, caller: &Caller) -> Terms {
         let map = self.map.as_ref().filter(|_| !matches!(caller.standing, CallerRights::Trusted));
-        let wanted = self.usage.get(&caller.id).map_or(0, |usage| usage.connections) + more;
-        match map.and_then(|map| map.access().limit(caller.id, Quota::Connections)) {
-            Some(limit) if wanted > limit => Err(Quota::Connections.reached(limit)),
-            _ => Ok(()),
+        let limit = |quota| map?.access().limit(caller.id, quota);
+        Terms {
+            rank: caller.rank(),
+            connections: limit(Quota::Connections),
+            bytes_per_second: limit(Quota::BytesPerSecond),
         }
-    }
-
-    /// Forgets the clients that have neither a connection nor a debt.
-    pub(crate) fn tick(&mut self, now: Monotonic) {
-        self.usage.retain(|_, usage| usage.connections > 0 || usage.paid_at > now);
     }
 
     // --- requests ------------------------------------------------------------------------------------------
 
-    /// Counts bytes against the caller's rate. Returns the time until which its connection must pause, if it must.
-    #[inline]
-    pub(crate) fn charge(&mut self, caller: &Caller, bytes: usize, now: Monotonic) -> Option<Monotonic> {
-        let CallerRights::Client { bytes_per_second: Some(rate), .. } = caller.standing else { return None };
-        let paid_at = &mut self.usage.get_mut(&caller.id)?.paid_at;
-        *paid_at = now.max(*paid_at).after(Duration::from_nanos(bytes as u64 * 1_000_000_000 / rate.max(1)));
-        Some(paid_at.since(now)).filter(|debt| *debt > BURST).map(|debt| now.after(debt - BURST / 2))
-    }
-
-    /// Like [`Self::charge`], for the bytes that a run has saved on the frames of its appends.
-    pub(crate) fn charge_run(&mut self, caller: &Caller, run: &Batch, now: Monotonic) -> Option<Monotonic> {
-        let CallerRights::Client { bytes_per_second: Some(_), .. } = caller.standing else { return None };
-        let frame_bytes = |payload: &[u8]| HEADER_BYTES + padded(payload.len());
-        let alone: usize = run.records().map(frame_bytes).sum();
-        self.charge(caller, alone.saturating_sub(frame_bytes(run.payload())), now)
-    }
-
-    /// Lets a request pass, and writes its principal into it.
+    /// Lets a request pass, writes its principal into it, and returns its cost.
     ///
     /// # Errors
     /// The answer to the request.
-    #[inline]
-    pub(crate) fn pass(&self, caller: &mut Caller, request: &mut Request) -> Result<(), RequestError> {
-        if caller.proven.is_none() && matches!(request, Request::Write(Write::Append { .. })) {
-            return Ok(());
-        }
-        self.judge(caller, request)
-    }
-
     #[inline(never)]
-    fn judge(&self, caller: &mut Caller, request: &mut Request) -> Result<(), RequestError> {
-        let need = needs::of_request(request);
+    pub(crate) fn pass(
+        &self,
+        caller: &mut Caller,
+        request: &mut Request,
+        audit: &mut Audit,
+    ) -> Result<Cost, RequestError> {
+        if let Request::Write(Write::Command { command }) = request
+            && command.len() > COMMAND_BYTES_MAX
+            && caller.rank() < Rank::Admin
+        {
+            return Err(RequestError::TooLarge {
+                bytes: command.len() as u64,
+                limit: COMMAND_BYTES_MAX as u64,
+            });
+        }
+        let (need, cost) = needs::of_request(request, self.map());
         let is_admin = match (&caller.standing, self.current_map()) {
             _ if need.rights.is_empty() && caller.proven.is_some() => {
                 return Err(RequestError::Denied { why: format!("no client may {}", need.verb) });
             }
             (CallerRights::Trusted, _) => true,
             (CallerRights::Unknown, _) | (_, None) => return Err(not_yet("the newest rights of clients")),
-            (CallerRights::Client { account, .. }, _) if account.has(Right::Admin, None) => true,
-            (CallerRights::Client { account, .. }, Some(map)) => {
-                check(account, &need, map).map(|()| false)?
-            }
+            (CallerRights::Client(account), _) if account.has(Right::Admin, None) => true,
+            (CallerRights::Client(account), Some(map)) => check(account, &need, map).map(|()| false)?,
         };
         match need.audited {
             AuditPolicy::Never => {}
             AuditPolicy::ForAdmins if !is_admin || caller.id == PrincipalId::NONE => {}
-            _ => self.audit(caller, &need, request),
+            _ if is_admin => self.audit_admin(caller, &need, request),
+            _ if audit
+                .admit(caller.principal(), caller.remote, &self.act(&need), || details(request).concat()) => {
+            }
+            _ => return Err(AUDIT_IS_FULL),
         }
         match request {
             _ if caller.id == PrincipalId::NONE => {}
@@ -268,34 +247,61 @@ impl AccessGate {
             }
             _ => {}
         }
-        Ok(())
+        Ok(cost)
+    }
+
+    /// The words for a request in the audit.
+    fn act(&self, need: &Requirement) -> String {
+        let name = self.map.as_ref().and_then(|map| name_of(&need.subject, map));
+        name.map_or(need.verb.into(), |name| format!("{} ({})", need.verb, quoted(name)))
     }
 
     #[cold]
-    fn audit(&self, caller: &mut Caller, need: &Requirement, request: &Request) {
-        let details = match request {
-            Request::Write(Write::Command { command }) => {
-                Command::decode(command).iter().map(|it| format!("{it:?}")).collect()
+    fn audit_admin(&self, caller: &mut Caller, need: &Requirement, request: &Request) {
+        for details in details(request) {
+            let what = format!("{}: {details}", self.act(need));
+            if caller.logged.len() >= LOGGED_MAX {
+                caller.logged.clear();
             }
-            Request::Read(Read::Export { partition, .. })
-            | Request::Write(Write::Import { partition, .. })
-            | Request::Read(Read::Records { partition, .. }) => {
-                format!("partition {partition}")
+            if need.audited != AuditPolicy::Once || caller.logged.insert(what.clone()) {
+                audit::allowed(caller.principal(), caller.remote, &what);
             }
-            Request::Write(write) => format!("{write:?}"),
-            Request::Read(read) => format!("{read:?}"),
-            Request::Admin(admin) => format!("{admin:?}"),
-        };
-        let name = self.map.as_ref().and_then(|map| name_of(&need.subject, map));
-        let name = name.map_or(String::new(), |name| format!(" ({})", quoted(name)));
-        let what = format!("{}{name}: {details:.DETAILS_MAX$}", need.verb);
-        if caller.logged.len() >= LOGGED_MAX {
-            caller.logged.clear();
-        }
-        if need.audited != AuditPolicy::Once || caller.logged.insert(what.clone()) {
-            audit::allowed(caller.proven.as_ref(), caller.remote, &what);
         }
     }
+}
+
+/// Describes a request in one text for each audit line. Each grant has its own, so that no filler can push one out of a line.
+fn details(request: &Request) -> Vec<String> {
+    let text = match request {
+        Request::Write(Write::Command { command }) => match Command::decode(command) {
+            Some(Command::Account { name, change }) => {
+                let name = quoted(name.as_bytes());
+                let each = |verb, grants: Vec<Grant>| {
+                    grants
+                        .iter()
+                        .map(|it| {
+                            format!("client {name} {verb} {:?}: {:.DETAILS_MAX$}", it.right, it.to_string())
+                        })
+                        .collect()
+                };
+                match change {
+                    AccountChange::Grant(grants) => return each("gets", grants),
+                    AccountChange::Withdraw(grants) => return each("loses", grants),
+                    AccountChange::Limit(limits) => {
+                        format!("client {name}: Limit({:?})", BTreeMap::from_iter(limits))
+                    }
+                    other => format!("client {name}: {other:?}"),
+                }
+            }
+            other => other.iter().map(|it| format!("{it:?}")).collect(),
+        },
+        Request::Read(Read::Export { partition, .. } | Read::Records { partition, .. })
+        | Request::Write(Write::Import { partition, .. }) => format!("partition {partition}"),
+        Request::Write(write) => format!("{write:?}"),
+        Request::Read(read) => format!("{read:?}"),
+        Request::Admin(admin) => format!("{admin:?}"),
+    };
+    vec![format!("{text:.DETAILS_MAX$}")]
 }
 
 /// Checks the rights of a client that is no admin.
@@ -303,7 +309,10 @@ fn check(account: &Account, need: &Requirement, map: &PartitionMap) -> Result<()
     // For a log that this node does not know, any grant is enough. The core checks commands again, and only those who
     // could open the log have its random id.
     let name = name_of(&need.subject, map);
-    let is_allowed = need.rights.iter().any(|right| account.has(*right, name));
+    let is_allowed = need.rights.iter().any(|right| match &need.subject {
+        GrantSubject::Prefix(prefix) => account.has_all(*right, prefix),
+        _ => account.has(*right, name),
+    });
     let right = match need.subject {
         GrantSubject::Partition(id) if name.is_none() && is_allowed => match map.lifecycle(id) {
             PartitionLifecycle::Deleted => return Err(RequestError::LogDeleted),
@@ -314,9 +323,10 @@ fn check(account: &Account, need: &Requirement, map: &PartitionMap) -> Result<()
         _ => need.rights[0],
     };
     // The name behind an id is told only to those who may know it.
-    let may_know = matches!(need.subject, GrantSubject::Name(_))
+    let may_know = matches!(need.subject, GrantSubject::Name(_) | GrantSubject::Prefix(_))
         || needs::SEE_LOG.iter().any(|it| account.has(*it, name));
-    let grant = Grant { right, prefix: name.filter(|_| may_know).map_or("PREFIX".into(), quoted) };
+    let is_exact = !matches!(need.subject, GrantSubject::Prefix(_));
+    let grant = Grant { right, name: name.filter(|_| may_know).map_or("NAME".into(), quoted), is_exact };
     let place = if let GrantSubject::Partition(id) = need.subject {
         format!(" (partition {id})")
     } else {
@@ -333,7 +343,7 @@ fn check(account: &Account, need: &Requirement, map: &PartitionMap) -> Result<()
 fn name_of<'a>(subject: &'a GrantSubject, map: &'a PartitionMap) -> Option<&'a [u8]> {
     let log = match subject {
         GrantSubject::Any => return None,
-        GrantSubject::Name(name) => return Some(name),
+        GrantSubject::Name(name) | GrantSubject::Prefix(name) => return Some(name),
         GrantSubject::Partition(id) => map.held(*id)?.log,
         GrantSubject::Log(id) => *id,
     };
@@ -349,4 +359,20 @@ fn not_yet(what: &str) -> RequestError {
         UnavailableReason::Other,
         format!("it has not learned {what} from the consistent core yet"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_filler_pushes_a_grant_out_of_the_audit() {
+        let filler = (0..40).map(|n| Grant::prefix(Right::ReadLogs, format!("{n:0120}")));
+        let change = AccountChange::Grant(filler.chain([Grant::prefix(Right::Admin, "")]).collect());
+        let command = Command::Account { name: "friend".into(), change }.encode().into();
+        assert_eq!(
+            details(&Request::Write(Write::Command { command }))[40],
+            "client friend gets Admin: admin"
+        );
+    }
 }

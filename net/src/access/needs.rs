@@ -1,21 +1,23 @@
-//! The grants that a request needs: those of its [`RequestProfile`], or of the core's command or query that it carries.
+//! The grants that a request needs, and its cost: those of its [`RequestProfile`], and of the core's command or query in it.
 //!
 //! The matches have no wildcard, so a new command or query does not compile until it has a row.
 //! Bytes that are none of these are denied.
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use tidelog_metadata::Right::{self, *};
-use tidelog_metadata::{Command, Query};
-use tidelog_protocol::{AuditPolicy, Permission, Request, RequestProfile};
-use tidelog_types::{LogId, PartitionId};
+use tidelog_metadata::{AccountChange, Command, GRANTS_MAX, LogInfo, PartitionMap, Query};
+use tidelog_protocol::{AuditPolicy, Cost, Permission, Request, RequestProfile};
+use tidelog_types::{LogId, PartitionId, Suspended};
 
 /// The thing whose name a grant must cover.
 #[derive(Debug)]
 pub(super) enum GrantSubject {
     /// A grant for any name is enough.
     Any,
-    /// A log, a key or a resource. For a prefix, the grant must cover all names under it.
+    /// A log, a key or a resource.
     Name(Vec<u8>),
+    /// All names that begin with this.
+    Prefix(Vec<u8>),
     Partition(PartitionId),
     Log(LogId),
 }
@@ -29,7 +31,27 @@ pub(super) struct Requirement {
     pub(super) rights: &'static [Right],
     pub(super) subject: GrantSubject,
     pub(super) audited: AuditPolicy,
+    /// The work beyond that of any command or query.
+    work_us: u64,
+    is_urgent: bool,
 }
+
+impl Requirement {
+    fn taking(self, work_us: u64) -> Requirement {
+        Requirement { work_us, ..self }
+    }
+
+    /// Marks a request that renews or frees something.
+    fn urgent(self) -> Requirement {
+        Requirement { is_urgent: true, ..self }
+    }
+}
+
+/// The work of a change of the partition map, which every shard follows, and that for each partition that it concerns.
+const MAP_CHANGE_US: u64 = 500;
+const PARTITION_US: u64 = 400;
+/// The work of an answer that lists many things.
+const LIST_US: u64 = 100;
 
 pub(super) const SEE_LOG: &[Right] = &[ReadLogs, AppendLogs, OwnLogs, Observe];
 const SEE_RESOURCE: &[Right] = &[ReadResources, WriteResources, Observe];
@@ -37,15 +59,16 @@ const ANY: &[Right] =
     &[Observe, ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, ReadResources, WriteResources];
 
 fn need(verb: &'static str, rights: &'static [Right], subject: GrantSubject) -> Requirement {
-    Requirement { verb, rights, subject, audited: AuditPolicy::Never }
+    Requirement { verb, rights, subject, audited: AuditPolicy::Never, work_us: 0, is_urgent: false }
 }
 
-fn own(verb: &'static str, subject: GrantSubject) -> Requirement {
-    Requirement { verb, rights: &[OwnLogs], subject, audited: AuditPolicy::Always }
+fn own(verb: &'static str, subject: GrantSubject, partitions: u32) -> Requirement {
+    let work_us = MAP_CHANGE_US + PARTITION_US * u64::from(partitions);
+    Requirement { audited: AuditPolicy::Always, work_us, ..need(verb, &[OwnLogs], subject) }
 }
 
 fn admin(verb: &'static str) -> Requirement {
-    Requirement { verb, rights: &[Admin], subject: GrantSubject::Any, audited: AuditPolicy::Always }
+    Requirement { audited: AuditPolicy::Always, ..need(verb, &[Admin], GrantSubject::Any) }
 }
 
 fn nobody(verb: &'static str) -> Requirement {
@@ -56,8 +79,13 @@ fn named(name: impl Into<Vec<u8>>) -> GrantSubject {
     GrantSubject::Name(name.into())
 }
 
-pub(super) fn of_request(request: &Request) -> Requirement {
-    let RequestProfile { verb, permission, audited, partition, .. } = request.profile();
+/// `map` gives the sizes on which the work depends.
+pub(super) fn of_request(request: &Request, map: Option<&PartitionMap>) -> (Requirement, Cost) {
+    let RequestProfile { verb, permission, audited, partition, cost } = request.profile();
+    let with = |row: Option<Requirement>| {
+        let row @ Requirement { work_us, is_urgent, .. } = row.unwrap_or(nobody(verb));
+        (row, Cost { work_ns: cost.work_ns + 1000 * work_us, is_urgent, ..cost })
+    };
     let log = partition.map_or(GrantSubject::Any, GrantSubject::Partition);
     let (rights, subject): (&[Right], _) = match permission {
         Permission::Any => (ANY, GrantSubject::Any),
@@ -67,32 +95,43 @@ pub(super) fn of_request(request: &Request) -> Requirement {
         Permission::AppendLog => (&[AppendLogs], log),
         Permission::OwnLog => (&[OwnLogs], log),
         Permission::Admin => (&[Admin], GrantSubject::Any),
-        Permission::OfCommand(command) => return Command::decode(command).map_or(nobody(verb), of_command),
-        Permission::OfQuery(query) => return Query::decode(query).map_or(nobody(verb), of_query),
+        Permission::OfCommand(command) => {
+            return with(Command::decode(command).map(|it| of_command(it, map)));
+        }
+        Permission::OfQuery(query) => return with(Query::decode(query).map(|it| of_query(it, map))),
     };
-    Requirement { verb, rights, subject, audited }
+    (Requirement { audited, ..need(verb, rights, subject) }, cost)
 }
 
 /// The core also checks that a lease is the client's own.
-fn of_command(command: Command) -> Requirement {
+fn of_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
+    let partitions = |log| map.and_then(|map| map.log(log)).map_or(0, |log| log.partitions.len());
     match command {
         Command::Put { key, .. } => need("set a key", &[WriteKeys], named(key)),
-        Command::Delete { key, .. } => need("delete a key", &[WriteKeys], named(key)),
+        Command::Delete { key, .. } => need("delete a key", &[WriteKeys], named(key)).urgent(),
         Command::Grant { resource, .. } => need("hold a resource", &[WriteResources], named(resource)),
-        Command::Join { group, .. } | Command::GiveBack { group, .. } => {
-            need("hold tasks", &[WriteResources], named(group))
+        Command::Join { group, tasks, .. } => {
+            need("hold tasks", &[WriteResources], named(group)).taking(LIST_US + 5 * u64::from(tasks))
         }
-        Command::Keep(_) => need("renew a lease", &[WriteResources], GrantSubject::Any),
+        Command::GiveBack { group, .. } => need("hold tasks", &[WriteResources], named(group)).urgent(),
+        Command::Keep(ids) => {
+            need("renew a lease", &[WriteResources], GrantSubject::Any).taking(ids.len() as u64).urgent()
+        }
         Command::Revoke(_) => Requirement {
             audited: AuditPolicy::ForAdmins,
-            ..need("end a lease", &[WriteResources], GrantSubject::Any)
+            ..need("end a lease", &[WriteResources], GrantSubject::Any).urgent()
         },
-        Command::CreateLog { name, .. } => own("create a log", named(name)),
-        Command::AlterLog { log, .. } | Command::GrowLog { log, .. } => {
-            own("alter a log", GrantSubject::Log(log))
+        Command::CreateLog { spec, .. } if spec.settings.suspended == Suspended::Everything => {
+            admin("restore")
         }
-        Command::DeleteLog { log, .. } => own("delete a log", GrantSubject::Log(log)),
-        Command::SealLog { log } => own("seal a log", GrantSubject::Log(log)),
+        Command::CreateLog { name, spec, .. } => own("create a log", named(name), spec.partitions),
+        Command::AlterLog { log, spec, .. } | Command::GrowLog { log, spec, .. } => {
+            own("alter a log", GrantSubject::Log(log), spec.partitions)
+        }
+        Command::DeleteLog { log, .. } => {
+            own("delete a log", GrantSubject::Log(log), partitions(log)).urgent()
+        }
+        Command::SealLog { log } => own("seal a log", GrantSubject::Log(log), 0),
         Command::Drain { .. } => admin("drain a node"),
         Command::Maintain { .. } => admin("announce a maintenance"),
         Command::Set { .. } => admin("change the settings of the cluster"),
@@ -101,6 +140,11 @@ fn of_command(command: Command) -> Requirement {
         Command::NameOrphans { .. } => admin("name orphans"),
         Command::ForgetState(_) => admin("give up a state"),
         Command::Skip(_) => admin("skip an entry"),
+        Command::Account { change: AccountChange::Grant(all) | AccountChange::Withdraw(all), .. }
+            if all.len() > GRANTS_MAX =>
+        {
+            nobody("change more grants than a client can have")
+        }
         Command::Account { .. } => admin("change rights or quotas"),
         Command::Report(_)
         | Command::Plan(_)
@@ -124,26 +168,43 @@ fn of_command(command: Command) -> Requirement {
     }
 }
 
-fn of_query(query: Query) -> Requirement {
+fn of_query(query: Query, map: Option<&PartitionMap>) -> Requirement {
+    let of_map = || need("see the partition map", &[Observe], GrantSubject::Any);
+    // A description looks for the pending partitions of its log.
+    let describing = |log: Option<&LogInfo>| log.map_or(0, |log| u64::from(log.partitions.len()) / 16);
     match query {
         // No key is empty. A watch begins with this query.
         Query::Get(key) if key.is_empty() => {
             need("ask for the version of the keys", &[ReadKeys], GrantSubject::Any)
         }
-        Query::Get(key) | Query::List { prefix: key, .. } | Query::Changes { prefix: key, .. } => {
-            need("read keys", &[ReadKeys], named(key))
+        Query::Get(key) => need("read keys", &[ReadKeys], named(key)),
+        Query::List { prefix, .. } => {
+            need("read keys", &[ReadKeys], GrantSubject::Prefix(prefix)).taking(LIST_US)
         }
-        Query::Resource(name) | Query::Free(name) | Query::Group { name, .. } => {
-            need("see a resource", SEE_RESOURCE, named(name))
+        Query::Changes { prefix, .. } => {
+            need("read keys", &[ReadKeys], GrantSubject::Prefix(prefix)).taking(10)
         }
-        Query::Leases(_) => need("list the leases", SEE_RESOURCE, named("")),
-        Query::Log(name) => need("open a log", SEE_LOG, named(name)),
-        Query::LogById(log) | Query::Settled(log) => need("open a log", SEE_LOG, GrantSubject::Log(log)),
+        // A task, such as `jobs#3`, belongs to its group.
+        Query::Resource(name) | Query::Free(name) | Query::Group { name, .. } => need(
+            "see a resource",
+            SEE_RESOURCE,
+            named(name.split_once('#').map_or(&*name, |(group, _)| group)),
+        ),
+        Query::Leases(_) => {
+            need("list the leases", SEE_RESOURCE, GrantSubject::Prefix(Vec::new())).taking(LIST_US)
+        }
+        Query::Log(name) => {
+            let work_us = describing(map.and_then(|map| map.log_named(&name)));
+            need("open a log", SEE_LOG, named(name)).taking(work_us)
+        }
+        Query::LogById(log) | Query::Settled(log) => need("open a log", SEE_LOG, GrantSubject::Log(log))
+            .taking(describing(map.and_then(|map| map.log(log)))),
         Query::Growth => need("ask for added partitions", ANY, GrantSubject::Any),
-        Query::Logs { .. } => need("list the logs", &[Observe], GrantSubject::Any),
-        Query::Partitions(_) | Query::Nodes(_) | Query::FullNodes | Query::Progress(_) | Query::Fates(_) => {
-            need("see the partition map", &[Observe], GrantSubject::Any)
+        Query::Logs { .. } => need("list the logs", &[Observe], GrantSubject::Any).taking(LIST_US),
+        Query::Partitions(_) | Query::Nodes(_) | Query::FullNodes | Query::Fates(_) => {
+            of_map().taking(LIST_US)
         }
+        Query::Progress(_) => of_map().taking(map.map_or(0, |map| map.partitions() as u64 / 16)),
         Query::Accounts(_) => need("list rights and quotas", &[Admin], GrantSubject::Any),
     }
 }

@@ -4,18 +4,18 @@
 //! sent: the node stops reading from a client that does not read its answers. Small answers that are queued
 //! together are sent in one frame.
 
-use super::budget::{ANSWER_BYTES, ClientMemory};
+use super::pending::{PendingRequest, PendingRequests};
+use crate::accounts::Pool;
 use crate::wire::{
-    ANSWER_BYTES_MAX, APPENDED_BYTES, ClientCall, FrameKind, HEADER_BYTES, META_BYTES_MAX, encode_answer,
-    encode_appended, encode_status, records_head,
+    ANSWER_BYTES_MAX, ClientCall, FrameKind, HEADER_BYTES, META_BYTES_MAX, encode_answer, encode_appended,
+    encode_status, records_head,
 };
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
-use tidelog::internal::transport::ClientRef;
-use tidelog_connection::{SEND_BYTES_MAX, SEND_PIECES_MAX, SendBuffer, Slab, SlabKey};
+use tidelog_connection::{SEND_BYTES_MAX, SEND_PIECES_MAX, SendBuffer};
 use tidelog_io::Pieces;
-use tidelog_protocol::{Batch, Read, Reply, Request, RequestError, Response, UnavailableReason, Write};
+use tidelog_protocol::{Cost, Reply, RequestError, Response, UnavailableReason};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Monotonic, PartitionId, SessionKey};
 
@@ -23,18 +23,8 @@ use tidelog_types::{Monotonic, PartitionId, SessionKey};
 const OPENED_MAX: usize = 4096;
 /// The largest send whose buffer is used again.
 const KEPT_BYTES_MAX: usize = 16 << 10;
-
-#[derive(Clone, Copy, Debug)]
-struct PendingRequest {
-    number: u64,
-    /// The unanswered appends of a run, or else 1.
-    requests: usize,
-    charge: usize,
-    reads: bool,
-    may_wait: bool,
-    is_command: bool,
-    arrived: Monotonic,
-}
+/// From this many unsent answers on, the records of further ones are copied. Otherwise each could keep a whole batch alive.
+const SHARED_ANSWERS_MAX: usize = 16;
 
 /// The size of a queued frame of small answers.
 #[derive(Debug, Default)]
@@ -61,16 +51,7 @@ impl LargeAnswer {
 /// A client's connection.
 #[derive(Debug)]
 pub(crate) struct ClientConnection {
-    asked: Slab<PendingRequest>,
-    /// The unanswered appends of runs, beyond one for each run.
-    joined: usize,
-    /// The bytes that the answers to whole runs have saved since the last send. They count against the client's rate.
-    saved_bytes: usize,
-    /// Reads that wait for memory, in order. Later requests do not wait for them. Each is in `asked` with the
-    /// least size of its answer.
-    aside: VecDeque<(SlabKey, Request)>,
-    /// The reads and queries that may wait, and so can be cancelled, by the client's numbers.
-    waiting: BTreeMap<u64, SlabKey>,
+    pub(super) pending: PendingRequests,
     /// Small answers, encoded back to back.
     small: Vec<u8>,
     /// Their frames: those that are full, and the last one.
@@ -78,15 +59,12 @@ pub(crate) struct ClientConnection {
     growing: AnswersFrame,
     large: VecDeque<LargeAnswer>,
     gather: SendBuffer,
-    /// Answers queued or being sent, and their bytes.
+    /// The number of answers that are queued or being sent.
     answers: usize,
-    answer_bytes: usize,
+    /// The answers of the send in flight, and the bytes of the small and the large ones.
     sending: usize,
-    sending_bytes: usize,
-    asked_bytes: usize,
-    /// Bytes of reads and their answers, out of all bytes in flight.
-    read_bytes: usize,
-    sending_read_bytes: usize,
+    sending_small: usize,
+    sending_large: usize,
     /// Sessions that this connection opened or found, and the time of the request.
     opened: BTreeMap<(PartitionId, SessionKey), Monotonic>,
     /// The time of the last request.
@@ -96,47 +74,29 @@ pub(crate) struct ClientConnection {
 impl ClientConnection {
     pub(crate) fn new(now: Monotonic) -> ClientConnection {
         ClientConnection {
-            asked: Slab::new(),
-            joined: 0,
-            saved_bytes: 0,
-            aside: VecDeque::new(),
-            waiting: BTreeMap::new(),
+            pending: PendingRequests::default(),
             small: Vec::new(),
             full: VecDeque::new(),
             growing: AnswersFrame::default(),
             large: VecDeque::new(),
             gather: SendBuffer::new(),
             answers: 0,
-            answer_bytes: 0,
             sending: 0,
-            sending_bytes: 0,
-            asked_bytes: 0,
-            read_bytes: 0,
-            sending_read_bytes: 0,
+            sending_small: 0,
+            sending_large: 0,
             opened: BTreeMap::new(),
             asked_at: now,
         }
     }
 
-    /// Number of requests without an answer.
-    pub(crate) fn unanswered(&self) -> usize {
-        self.asked.len() + self.joined
-    }
-
     /// Number of unanswered requests and unsent answers.
     pub(crate) fn in_flight(&self) -> usize {
-        self.unanswered() + self.answers
+        self.pending.len() + self.answers
     }
 
     /// Bytes of unanswered requests and unsent answers.
     pub(crate) fn in_flight_bytes(&self) -> usize {
-        self.asked_bytes + self.answer_bytes
-    }
-
-    /// Returns the bytes in flight, split by share.
-    pub(crate) fn held(&self) -> ClientMemory {
-        let reads = self.read_bytes;
-        ClientMemory { upload: 0, reads, others: self.in_flight_bytes() - reads }
+        self.pending.held[Pool::Requests] + self.pending.held[Pool::Answers]
     }
 
     /// Returns the time of the last request, or `None` while anything is in flight.
@@ -183,172 +143,62 @@ impl ClientConnection {
         self.opened.remove(&(partition, key));
     }
 
-    /// Bytes that a request counts for until it is answered.
-    #[inline(always)]
-    fn charge(request: &Request) -> usize {
-        ANSWER_BYTES + request.profile().cost_bytes
-    }
-
     /// Accepts a request and returns its number on this node.
     #[inline(always)]
-    pub(crate) fn ask(&mut self, call: &ClientCall, now: Monotonic) -> u64 {
-        let requests = call.request.as_run().map_or(1, Batch::len);
-        let charge = ClientConnection::charge(&call.request) + (requests - 1) * ANSWER_BYTES;
-        self.joined += requests - 1;
-        let reads = matches!(
-            call.request,
-            Request::Read(Read::Records { .. } | Read::Status { .. } | Read::Export { .. })
-        );
-        self.asked_bytes += charge;
-        self.read_bytes += if reads { charge } else { 0 };
+    pub(crate) fn ask(&mut self, call: &ClientCall, cost: &Cost, now: Monotonic) -> u64 {
         self.asked_at = now;
-        let may_wait = matches!(
-            &call.request,
-            Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) if !wait_policy.time.is_zero()
-        );
-        let is_command = matches!(call.request, Request::Write(Write::Command { .. }));
-        let key = self.asked.insert(PendingRequest {
-            number: call.number,
-            requests,
-            charge,
-            reads,
-            may_wait,
-            is_command,
-            arrived: now,
-        });
-        if may_wait {
-            self.waiting.insert(call.number, key);
-        }
-        key.0
+        self.pending.insert(call, cost, now)
     }
 
-    /// Whether a request in flight is a command of the consistent core.
-    pub(crate) fn is_command(&self, request: u64) -> bool {
-        self.asked.get(SlabKey(request)).is_some_and(|asked| asked.is_command)
-    }
-
-    /// Returns this node's number of the read that the client cancels, unless it is answered or cancelled.
-    pub(crate) fn cancel(&mut self, number: u64) -> Option<u64> {
-        self.waiting.remove(&number).map(|key| key.0)
-    }
-
-    /// Accepts a read that has to wait for memory.
-    pub(crate) fn defer_read(&mut self, call: ClientCall, now: Monotonic) {
-        self.asked_bytes += ANSWER_BYTES;
-        self.asked_at = now;
-        let asked = PendingRequest {
-            number: call.number,
-            requests: 1,
-            charge: ANSWER_BYTES,
-            reads: false,
-            may_wait: false,
-            is_command: false,
-            arrived: now,
-        };
-        let key = self.asked.insert(asked);
-        self.aside.push_back((key, call.request));
-    }
-
-    /// Bytes that the first waiting read will count for.
-    pub(crate) fn first_deferred_bytes(&self) -> Option<usize> {
-        self.aside.front().map(|(_, request)| ClientConnection::charge(request))
-    }
-
-    /// Takes the first waiting read, with its number on this node.
-    pub(crate) fn take_deferred_read(&mut self) -> Option<(u64, Request)> {
-        let (key, request) = self.aside.pop_front()?;
-        let charge = ClientConnection::charge(&request);
-        if let Some(asked) = self.asked.get_mut(key) {
-            self.asked_bytes = self.asked_bytes - asked.charge + charge;
-            self.read_bytes += charge;
-            (asked.charge, asked.reads) = (charge, true);
-        }
-        Some((key.0, request))
-    }
-
-    /// Queues the answer to a request. The result of an append is left out if it needs more memory than the
-    /// request did and `room` together: appends are accepted before the size of their results is known. Returns the
-    /// time of the request's arrival.
-    ///
-    /// # Panics
-    /// If the request is not in flight: each request is answered exactly once (R20).
+    /// Queues the answer to a request, and returns its bytes. The result of an append is left out if it needs more memory
+    /// than the request did and `room` together: appends are accepted before the size of their results is known.
     #[inline(always)]
-    pub(crate) fn answer(&mut self, request: u64, response: Response, room: usize) -> Monotonic {
-        let asked = self.take_asked(request).expect("each request is answered exactly once");
-        self.asked_bytes -= asked.charge;
-        self.read_bytes -= if asked.reads { asked.charge } else { 0 };
-        let number = asked.number;
-        if asked.may_wait {
-            self.waiting.remove(&number);
-        }
-        let bytes = match response {
+    pub(super) fn answer(
+        &mut self,
+        asked: &PendingRequest,
+        response: Response,
+        room: impl FnOnce() -> usize,
+    ) -> usize {
+        self.answers += 1;
+        match response {
             Ok(Reply::Appended { offsets, position, result }) => {
                 let result =
-                    result.as_deref().filter(|result| HEADER_BYTES + result.len() <= asked.charge + room);
-                self.queue_small(|out| encode_appended(out, number, offsets, position, result))
+                    result.as_deref().filter(|result| HEADER_BYTES + result.len() <= asked.bytes + room());
+                self.queue_small(|out| encode_appended(out, asked.number, offsets, position, result))
             }
-            other => self.queue(number, other),
-        };
-        self.answers += 1;
-        self.answer_bytes += bytes;
-        asked.arrived
+            other => self.queue(asked.number, other),
+        }
     }
 
     /// Queues an answer of any size, and returns its bytes.
     #[inline(never)]
     fn queue(&mut self, number: u64, response: Response) -> usize {
-        match response {
+        let failure = |why: String| Err(RequestError::unavailable(UnavailableReason::Other, why));
+        let large = match response {
             Ok(Reply::Records(r)) => {
                 let bytes = r.records.iter().map(Bytes::len).sum();
                 if bytes > APPEND_BYTES_MAX {
                     let why = format!("an answer of {bytes} bytes is over the limit of {APPEND_BYTES_MAX}");
-                    self.small(number, &Err(RequestError::unavailable(UnavailableReason::Other, why)))
-                } else {
-                    let (fields, meta) = records_head(number, &r);
-                    let large = LargeAnswer::Records { fields, meta, records: r.records, bytes };
-                    let bytes = large.bytes();
-                    self.large.push_back(large);
-                    self.read_bytes += bytes;
-                    bytes
+                    return self.small(number, &failure(why));
                 }
+                let (fields, meta) = records_head(number, &r);
+                let is_backed_up = self.sending > 0 && self.large.len() >= SHARED_ANSWERS_MAX && bytes > 0;
+                let records = if is_backed_up { vec![r.records.concat().into()] } else { r.records };
+                LargeAnswer::Records { fields, meta, records, bytes }
             }
             Ok(Reply::Status(status)) => match encode_status(&status) {
-                Some(json) => {
-                    let bytes = HEADER_BYTES + json.len();
-                    self.large.push_back(LargeAnswer::Status { number, json });
-                    self.read_bytes += bytes;
-                    bytes
-                }
+                Some(json) => LargeAnswer::Status { number, json },
                 None => {
                     let why = format!("the status of {} partitions is too large", status.partitions.len());
-                    self.small(number, &Err(RequestError::unavailable(UnavailableReason::Other, why)))
+                    return self.small(number, &failure(why));
                 }
             },
-            small => self.small(number, &small),
-        }
-    }
-
-    /// The number of the client's requests that the answer to `request` is for.
-    pub(crate) fn answered_by(&self, request: u64) -> usize {
-        self.asked.get(SlabKey(request)).map_or(1, |asked| asked.requests)
-    }
-
-    /// Removes a request, or one append of a run with its share of the run's bytes.
-    fn take_asked(&mut self, request: u64) -> Option<PendingRequest> {
-        let (key, nth) = ClientRef::parts(request);
-        let whole = self.asked.get_mut(SlabKey(key))?;
-        let mut taken = PendingRequest { number: whole.number.wrapping_add(nth), ..*whole };
-        if nth > 0 && whole.requests > 1 {
-            taken.charge /= whole.requests;
-            whole.charge -= taken.charge;
-            whole.requests -= 1;
-            self.joined -= 1;
-        } else {
-            self.asked.remove(SlabKey(key));
-            self.joined -= taken.requests - 1;
-            self.saved_bytes += (taken.requests - 1) * APPENDED_BYTES;
-        }
-        Some(taken)
+            small => return self.small(number, &small),
+        };
+        let bytes = large.bytes();
+        self.large.push_back(large);
+        self.pending.held[Pool::Answers] += bytes;
+        bytes
     }
 
     fn small(&mut self, number: u64, response: &Response) -> usize {
@@ -365,6 +215,7 @@ impl ClientConnection {
         }
         self.growing.answers += 1;
         self.growing.bytes += bytes;
+        self.pending.held[Pool::Requests] += bytes;
         bytes
     }
 
@@ -382,7 +233,7 @@ impl ClientConnection {
             self.sending += frame.answers;
             from += frame.bytes;
         }
-        self.sending_bytes += from;
+        self.sending_small += from;
         self.small.drain(..from);
         while let Some(large) = self.large.pop_front() {
             let pieces =
@@ -394,8 +245,7 @@ impl ClientConnection {
                 break;
             }
             self.sending += 1;
-            self.sending_bytes += large.bytes();
-            self.sending_read_bytes += large.bytes();
+            self.sending_large += large.bytes();
             match large {
                 LargeAnswer::Records { fields, meta, records, .. } => {
                     gather.frame_with(FrameKind::Records, fields, meta.as_flattened(), records);
@@ -406,15 +256,18 @@ impl ClientConnection {
             }
         }
         // The budget does not count the buffer of a connection that is idle, so only a small one is kept.
-        if gather.bytes() > KEPT_BYTES_MAX { std::mem::take(gather).finish() } else { gather.finish() }
+        if gather.bytes() <= KEPT_BYTES_MAX {
+            return gather.finish();
+        }
+        self.small.shrink_to((2 * self.small.len()).max(4 * KEPT_BYTES_MAX));
+        std::mem::take(gather).finish()
     }
 
-    /// Releases the answers of the completed send, and returns the bytes that count against the client's rate.
-    pub(crate) fn sent(&mut self) -> usize {
+    /// Releases the answers of the completed send.
+    pub(crate) fn sent(&mut self) {
         self.answers -= std::mem::take(&mut self.sending);
-        self.answer_bytes -= self.sending_bytes;
-        self.read_bytes -= std::mem::take(&mut self.sending_read_bytes);
-        std::mem::take(&mut self.sending_bytes) + std::mem::take(&mut self.saved_bytes)
+        self.pending.held[Pool::Requests] -= std::mem::take(&mut self.sending_small);
+        self.pending.held[Pool::Answers] -= std::mem::take(&mut self.sending_large);
     }
 }
 
@@ -426,7 +279,7 @@ mod tests {
     use crate::wire::{self, Answer};
     use tidelog_connection::Inbound;
     use tidelog_io::BufferPool;
-    use tidelog_protocol::{Level, Records, Start};
+    use tidelog_protocol::{Level, Read, Records, Request, Start};
     use tidelog_types::{AppendOptions, Generation, Index, Offset, Offsets, Position};
 
     fn appended(position: Position, result: Option<Bytes>) -> Response {
@@ -436,6 +289,19 @@ mod tests {
     fn append(number: u64) -> ClientCall {
         let request = Request::append(PartitionId(0), AppendOptions::new(), "abc".into());
         ClientCall { number, request }
+    }
+
+    impl ClientConnection {
+        fn take_in(&mut self, call: &ClientCall) -> u64 {
+            let request = self.ask(call, &call.request.profile().cost, Monotonic(0));
+            self.pending.resume(Monotonic(0));
+            request
+        }
+
+        fn reply(&mut self, request: u64, response: Response, room: usize) {
+            let asked = self.pending.remove(request);
+            self.answer(&asked, response, || room);
+        }
     }
 
     fn receive(send: Pieces) -> (Vec<FrameKind>, Vec<Answer>) {
@@ -463,12 +329,12 @@ mod tests {
     #[test]
     fn answers_of_a_turn_share_a_frame_and_count_until_they_have_left() {
         let mut connection = ClientConnection::new(Monotonic(0));
-        let asked: Vec<u64> = (0..5000).map(|n| connection.ask(&append(n), Monotonic(0))).collect();
+        let asked: Vec<u64> = (0..5000).map(|n| connection.take_in(&append(n))).collect();
         for (i, request) in asked.iter().enumerate().rev() {
             let position = Position::new(Index(i as u64), Generation(1));
-            connection.answer(*request, appended(position, None), 0);
+            connection.reply(*request, appended(position, None), 0);
         }
-        assert_eq!((connection.unanswered(), connection.in_flight()), (0, 5000));
+        assert_eq!((connection.pending.len(), connection.in_flight()), (0, 5000));
         let (kinds, answers) = receive(connection.take());
         assert_eq!(kinds.len(), 5000 * 40 / (64 << 10) + 1);
         assert_eq!(connection.in_flight(), 5000);
@@ -486,10 +352,10 @@ mod tests {
         let mut connection = ClientConnection::new(Monotonic(0));
         let position = Position::new(Index(1), Generation(1));
         let mut told = |len: usize, room: usize| {
-            let request = connection.ask(&append(7), Monotonic(0));
+            let request = connection.take_in(&append(7));
             let result = Some(Bytes::from(vec![1; len]));
-            connection.answer(request, appended(position, result), room);
-            assert!(connection.in_flight_bytes() <= ANSWER_BYTES + 3 + room);
+            connection.reply(request, appended(position, result), room);
+            assert!(connection.in_flight_bytes() <= Cost::APPEND_BYTES + 3 + room);
             let (_, mut answers) = receive(connection.take());
             connection.sent();
             match answers.remove(0).response {
@@ -546,16 +412,13 @@ mod tests {
                 level: Level::Local,
                 wait_policy: Default::default(),
             });
-            asked.push(connection.ask(&ClientCall { number, request }, Monotonic(0)));
+            asked.push(connection.take_in(&ClientCall { number, request }));
         }
         assert!(connection.in_flight_bytes() >= 4 << 20);
-        assert_eq!(
-            connection.held(),
-            ClientMemory { reads: connection.in_flight_bytes(), ..ClientMemory::default() }
-        );
+        assert_eq!(connection.pending.held[Pool::Answers], 4 << 20);
         for request in asked {
             let records = vec![Bytes::from(vec![7u8; 300 << 10])];
-            connection.answer(
+            connection.reply(
                 request,
                 Ok(Reply::Records(Box::new(tidelog_types::filled!(Records { records })))),
                 0,

@@ -1,30 +1,54 @@
 //! The server for clients of Tidelog's own protocol: it turns their frames into requests, and sends the answers.
 //!
-//! - **Guarantees.** The number of clients and their memory are bounded, for each client and in total. A client that
-//!   waits for memory is not read from, and clients resume in the order in which they began to wait. A client that
-//!   sends invalid frames loses its connection and nothing else.
+//! - **Guarantees.** No request reaches the shard before its [account](Accounts) has admitted it, and it counts there until
+//!   its answer has left, or until the shard has answered it in vain. A client that waits for its account is not read from.
+//!   A client that sends invalid frames loses its connection and nothing else.
 //! - **Not known here.** Peers, partitions, and the meaning of requests. The [`AccessGate`] judges their rights.
 
-mod budget;
 mod connection;
+mod lines;
+mod pending;
 mod tally;
 
 use crate::access::{AccessGate, Caller};
+use crate::accounts::{AccountId, Accounts, Holdings, Limit, Pool, Throttle};
 use crate::connections::{CLIENT_BUFFER, Connections, NetContext, Outgoing};
 use crate::options::Limits;
-use crate::wire::{self, ClientCall, FrameHeader, FrameKind, RefusalCode, ServerHello, WireError};
-use budget::{Budget, ClientMemory, Share, cost};
+use crate::wire::{
+    self, APPENDED_BYTES, ClientCall, FrameHeader, FrameKind, HEADER_BYTES, RefusalCode, ServerHello,
+    WireError,
+};
 use bytes::Bytes;
 use connection::ClientConnection;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use core::time::Duration;
+use lines::{Line, Lines, Waiter};
+use pending::{Cancelled, PendingRequest};
+use std::collections::BTreeMap;
 use tally::ClientCounters;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{ClientRef, QueueLevel, TransportEvent};
+use tidelog::internal::transport::{ClientRef, QueueLevel, TransportEvent, Work};
 use tidelog_connection::{KeyMap, Pipe, SlabKey};
-use tidelog_metadata::Outcome;
-use tidelog_protocol::{Operation, Reply, Request, RequestError, Response, SessionScope, Write};
-use tidelog_types::{Address, Monotonic};
+use tidelog_metadata::{Outcome, Quota};
+use tidelog_protocol::frame::padded;
+use tidelog_protocol::{
+    BusyReason, Cost, Operation, Place, Reply, Request, RequestError, Response, STATUS_CHARGE, SessionScope,
+    UnavailableReason, Write,
+};
+use tidelog_types::{Address, At, Monotonic};
+
+/// The cost of a keepalive or a cancellation.
+const CONTROL: Cost = Cost { place: Place::Wait, bytes: 0, is_urgent: true, ..Cost::call(2) };
+/// The cost of a request that the server itself refuses.
+const REFUSAL: Cost = Cost::call(10);
+/// The work of one evaluation of a read or a query, without the bytes of its answer.
+const EVALUATION_NS: u64 = 5000;
+/// The answers of one connection may take this part of the memory.
+const ANSWERS_PART: usize = 32;
+/// The unsent bytes of a connection that the kernel takes. Its account cannot count those.
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
+const NO_PLACE: RequestError =
+    RequestError::Busy { retry_after: Duration::from_millis(200), reason: BusyReason::Waits };
 
 /// The owner of the clients' connections.
 #[derive(Debug)]
@@ -33,32 +57,43 @@ pub(crate) struct ClientServer {
     /// The port on which this shard listens.
     port: u16,
     clients: KeyMap<ClientState>,
-    budget: Budget,
-    /// Clients whose reads wait for memory. They take turns, one read each.
-    waiting_reads: VecDeque<SlabKey>,
-    /// Clients whose other requests wait for memory, in the order in which they began to wait.
-    waiting_others: VecDeque<SlabKey>,
+    pub(crate) accounts: Accounts,
+    lines: Lines,
+    /// The requests of closed connections that the shard still has.
+    orphans: BTreeMap<ClientRef, (AccountId, PendingRequest)>,
     /// Clients whose large request is arriving, oldest first. The first one may always proceed.
-    uploads: BTreeMap<u64, SlabKey>,
+    uploads: BTreeMap<u64, (AccountId, SlabKey)>,
     uploads_begun: u64,
     pub(crate) tally: ClientCounters,
     pub(crate) gate: AccessGate,
-    /// Clients that are over their rate of bytes, by the end of their pause.
-    paused: BTreeSet<(Monotonic, SlabKey)>,
 }
 
-/// A client's requests, and its place in the competition for memory.
+/// A client's requests, and its standing in its account.
 #[derive(Debug)]
 struct ClientState {
     requests: ClientConnection,
     caller: Caller,
+    account: AccountId,
     hold: PauseReason,
-    /// Whether the client is in `waiting_reads`.
+    /// The time that it has stood in lines of requests, and the moment up to which that is counted.
+    throttled: (Duration, Monotonic),
+    /// The request that waits for the account.
+    next: Option<Box<JudgedCall>>,
+    /// Whether the client is in a line of [`Waiter::Read`].
     reads_wait: bool,
-    /// The bytes that the client is charged in the budget.
-    charged: ClientMemory,
-    /// The client's key in `uploads`, while a large request is arriving.
+    /// The holdings that the account knows of.
+    charged: Holdings,
+    /// The client's key in `uploads`, from the first bytes of a large request to its admission.
     upload: Option<u64>,
+}
+
+/// A request that has passed the gate.
+#[derive(Debug)]
+struct JudgedCall {
+    call: ClientCall,
+    frame_bytes: usize,
+    cost: Cost,
+    refusal: Option<RequestError>,
 }
 
 /// The reason why the node does not read from a client.
@@ -67,46 +102,58 @@ enum PauseReason {
     No,
     /// The connection has reached its own in-flight limit.
     Own,
-    /// There is no memory for its next request, which needs this many bytes. Reads are put aside instead.
-    Waits(usize),
+    /// It stands in a line.
+    Account,
     /// There is no memory for a larger buffer for the request that is arriving.
     Upload,
-    /// The client is over its rate of bytes, until this time.
-    Paused(Monotonic),
 }
 
 impl ClientState {
-    /// Counts the client's bytes in the total of all clients.
+    /// Brings the account up to date with the client's holdings.
     #[inline(always)]
-    fn charge(&mut self, budget: &mut Budget, pipe: &Pipe) {
-        let buffer = pipe.inbound.holds();
-        let upload = if buffer > CLIENT_BUFFER.1 { buffer } else { 0 };
-        let now = ClientMemory { upload, ..self.requests.held() };
-        budget.change(std::mem::replace(&mut self.charged, now), now);
+    fn charge(&mut self, accounts: &mut Accounts) {
+        accounts.change(self.account, &self.charged, &self.requests.pending.held);
+        self.charged = self.requests.pending.held;
     }
 
-    /// Whether a read has to wait: for the client's earlier reads, for its own memory, or for that of all clients.
-    fn read_waits(&self, budget: &Budget, bytes: usize) -> bool {
-        self.requests.first_deferred_bytes().is_some()
-            || !budget.admits_for_connection(self.charged.reads, bytes)
-            || !budget.takes(Share::Reads, bytes)
+    /// Takes the request that waits for the account, and counts its wait so far.
+    fn take_next(&mut self, now: Monotonic) -> Option<Box<JudgedCall>> {
+        self.throttled = (self.throttled.0 + now.since(self.throttled.1), now);
+        self.next.take()
+    }
+
+    /// Ends an upload. The client's next one takes its turn behind those of the others.
+    #[inline]
+    fn end_upload(&mut self, uploads: &mut BTreeMap<u64, (AccountId, SlabKey)>) {
+        if let Some(upload) = self.upload.take() {
+            uploads.remove(&upload);
+            self.requests.pending.held[Pool::Uploads] = 0;
+        }
+    }
+
+    /// Whether a read is aside for which the connection itself has room. If it has none, its next sent answer makes some.
+    fn can_resume(&self, limits: &Limits) -> bool {
+        let held = self.requests.pending.held[Pool::Answers];
+        let first = self.requests.pending.first_aside();
+        first.is_some_and(|read| {
+            held == 0 || held + read.answer_bytes <= limits.client_bytes_max / ANSWERS_PART
+        })
     }
 }
 
 impl ClientServer {
     pub(crate) fn new(limits: Limits, gate: AccessGate) -> ClientServer {
         ClientServer {
-            budget: Budget::new(limits.client_bytes_max),
+            accounts: Accounts::new(limits.client_bytes_max),
             limits,
             port: 0,
             clients: KeyMap::default(),
-            waiting_reads: VecDeque::new(),
-            waiting_others: VecDeque::new(),
+            lines: Lines::default(),
+            orphans: BTreeMap::new(),
             uploads: BTreeMap::new(),
             uploads_begun: 0,
             tally: ClientCounters::default(),
             gate,
-            paused: BTreeSet::new(),
         }
     }
 
@@ -116,14 +163,14 @@ impl ClientServer {
 
     /// Bytes of the requests and answers of all clients.
     pub(crate) fn bytes(&self) -> usize {
-        self.budget.bytes()
+        self.accounts.total().bytes()
     }
 
     /// The fill levels of the connections and of the memory.
     pub(crate) fn queues(&self) -> [QueueLevel; 2] {
         [
             QueueLevel::new("client_connections", self.clients.len(), self.limits.client_connections_max),
-            QueueLevel::new("client_bytes", self.budget.bytes(), self.limits.client_bytes_max),
+            QueueLevel::new("client_bytes", self.bytes(), self.limits.client_bytes_max),
         ]
     }
 
@@ -148,44 +195,54 @@ impl ClientServer {
         let Some(connection) = cx.connections.get(key) else { return };
         let caller = match self.gate.enter(connection.pipe.proven().cloned(), connection.remote()) {
             Ok(caller) => caller,
-            Err((code, why)) => {
-                cx.connections.audit(key, &why);
-                cx.connections.refuse(cx.io, key, code, &why);
+            Err(why) => {
+                cx.connections.deny(cx.io, key, &why);
                 return;
             }
         };
-        if self.clients.len() >= self.limits.client_connections_max && !self.evict_idle(cx) {
-            self.gate.leave(&caller);
-            let reason = format!(
-                "node {} has reached its limit of {} client connections, and none of them is idle",
+        let account = self.accounts.connect(caller.name(), self.gate.terms(&caller));
+        let mut refusal =
+            self.accounts.exceeded_connections(account).map(|limit| Quota::Connections.reached(limit));
+        refusal.iter().for_each(|why| cx.connections.audit(key, why));
+        if refusal.is_none()
+            && self.clients.len() >= self.limits.client_connections_max
+            && !self.displace(cx, account)
+        {
+            refusal = Some(format!(
+                "node {} has reached its limit of {} client connections (limits.client_connections), and none of them is idle or beyond its client's share",
                 own.node,
                 self.clients.len()
-            );
-            cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &reason);
+            ));
+        }
+        if let Some(why) = refusal {
+            self.accounts.note(account, Limit::Connections);
+            self.accounts.disconnect(account);
+            cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &why);
             return;
         }
         let mut answer = Vec::new();
         self.server_hello(own, book).put(&mut answer);
         let Some(connection) = cx.connections.get_mut(key) else { return };
         connection.become_client();
+        if account != AccountId::OPEN {
+            connection.pipe.limit_unsent(cx.io, UNSENT_BYTES_MAX);
+        }
         // This is the first send of the connection.
         connection.pipe.send(cx.io, [Bytes::from(answer)].into());
         let requests = ClientConnection::new(cx.io.clock().now);
-        // A new connection does not end a pause.
-        let pause = self.gate.charge(&caller, 0, cx.io.clock().now);
         let client = ClientState {
             requests,
             caller,
+            account,
             hold: PauseReason::No,
+            throttled: (Duration::ZERO, Monotonic(0)),
+            next: None,
             reads_wait: false,
-            charged: ClientMemory::default(),
+            charged: Holdings::default(),
             upload: None,
         };
         self.clients.insert(key, client);
-        match pause {
-            Some(until) => self.pause(key, until),
-            None => self.read(cx, key),
-        }
+        self.read(cx, key);
     }
 
     fn server_hello(&self, own: &Hello, book: &AddressBook) -> ServerHello {
@@ -207,22 +264,28 @@ impl ClientServer {
         }
     }
 
-    /// Closes the client that has been idle longest, to make room for a new one. Returns `false` if no client is idle.
-    fn evict_idle(&mut self, cx: &mut NetContext<'_>) -> bool {
+    /// Closes a connection to make room for one of `account`. Returns `false` if none has to give way.
+    fn displace(&mut self, cx: &mut NetContext<'_>, account: AccountId) -> bool {
         let now = cx.io.clock().now;
-        let idle = self.clients.iter().filter_map(|(key, client)| {
+        let candidates = self.clients.iter().filter_map(|(key, client)| {
             let is_quiet =
                 cx.connections.get(key)?.pipe.partial_since().is_none() && client.hold == PauseReason::No;
-            client.requests.idle_since().filter(|_| is_quiet).map(|since| (since, key))
+            let idle = client
+                .requests
+                .idle_since()
+                .filter(|since| is_quiet && now.since(*since) >= self.limits.idle_min);
+            Some((
+                (self.accounts.may_displace(account, client.account, idle.is_some())?, idle, key),
+                client.account,
+            ))
         });
-        let Some((since, key)) = idle.min().filter(|(since, _)| now.since(*since) >= self.limits.idle_min)
-        else {
-            return false;
+        let Some(((_, idle, key), loser)) = candidates.min_by(|a, b| a.0.cmp(&b.0)) else { return false };
+        let why = match idle {
+            Some(since) => format!("closed for a new connection, because it was idle for the longest time ({} s)", now.since(since).as_secs()),
+            None => "closed for a new connection, because this client has more than its share of limits.client_connections".into(),
         };
-        let seconds = now.since(since).as_secs();
-        let reason =
-            format!("closed for a new connection, because it was idle for the longest time ({seconds} s)");
-        cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &reason);
+        self.accounts.note(loser, Limit::Connections);
+        cx.connections.refuse(cx.io, key, RefusalCode::TooMany, &why);
         self.remove(cx, key);
         true
     }
@@ -233,64 +296,44 @@ impl ClientServer {
         self.remove(cx, key);
     }
 
-    /// Releases the memory of a client whose connection has ended, and tells the shard.
+    /// Forgets a client whose connection has ended, and tells the shard. Its account keeps the requests that the shard has.
     fn remove(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
-        let Some(client) = self.clients.remove(key) else { return };
-        self.budget.change(client.charged, ClientMemory::default());
-        self.gate.leave(&client.caller);
-        if let PauseReason::Paused(until) = client.hold {
-            self.paused.remove(&(until, key));
+        let Some(mut client) = self.clients.remove(key) else { return };
+        let mut kept = Holdings::default();
+        for (request, asked) in client.requests.pending.at_shard() {
+            kept.change(&Holdings::default(), &asked.held());
+            self.orphans.insert(ClientRef { connection: key.0, request }, (client.account, asked));
         }
-        if let Some(upload) = client.upload {
-            self.uploads.remove(&upload);
-        }
+        self.accounts.change(client.account, &client.charged, &kept);
+        self.accounts.disconnect(client.account);
+        self.lines.leave(key);
+        client.end_upload(&mut self.uploads);
         cx.events.push(TransportEvent::ClientGone { connection: key.0 });
     }
 
-    // --- rights and quotas -------------------------------------------------------------------------------
-
-    fn pause(&mut self, key: SlabKey, until: Monotonic) {
-        if let Some(client) = self.clients.get_mut(key) {
-            client.hold = PauseReason::Paused(until);
-            self.paused.insert((until, key));
-        }
-    }
-
-    /// Applies changed rights to the open connections, and resumes the clients whose pause is over.
-    pub(crate) fn enforce(&mut self, cx: &mut NetContext<'_>) {
-        let mut until = cx.io.clock().now;
-        if self.gate.has_news() {
-            until = Monotonic(u64::MAX);
-            self.gate.begin_review();
-            for key in self.clients.keys() {
-                if let Some(Err(why)) =
-                    self.clients.get_mut(key).map(|client| self.gate.review(&mut client.caller))
-                {
-                    cx.connections.deny(cx.io, key, &why);
-                    self.remove(cx, key);
-                }
+    /// Applies changed rights and quotas to the open connections.
+    fn review(&mut self, cx: &mut NetContext<'_>) {
+        for key in self.clients.keys() {
+            let Some(client) = self.clients.get_mut(key) else { continue };
+            let denial = self.gate.review(&mut client.caller).err();
+            self.accounts.set_terms(client.account, self.gate.terms(&client.caller));
+            let excess = self.accounts.exceeded_connections(client.account);
+            if let Some(why) = denial.or(excess.map(|limit| Quota::Connections.reached(limit))) {
+                cx.connections.deny(cx.io, key, &why);
+                self.remove(cx, key);
             }
         }
-        for (_, key) in Vec::from_iter(self.paused.extract_if(..=(until, SlabKey(u64::MAX)), |_| true)) {
-            self.clients.get_mut(key).into_iter().for_each(|client| client.hold = PauseReason::No);
-            self.read(cx, key);
-        }
-    }
-
-    /// Whether there is a [deadline](Self::deadline).
-    pub(crate) fn has_deadline(&self) -> bool {
-        self.gate.has_news() || !self.paused.is_empty()
-    }
-
-    /// The time at which [`Self::enforce`] has work.
-    pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        if self.gate.has_news() { Some(Monotonic(0)) } else { self.paused.first().map(|(until, _)| *until) }
     }
 
     // --- requests ----------------------------------------------------------------------------------------
 
     /// Takes the complete frames of a client as far as the limits allow, then receives more.
     pub(crate) fn read(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
+        self.accounts.now = cx.io.clock().now;
+        // No request is judged by outdated rights.
+        if self.gate.has_news() {
+            self.resume_waiting(cx);
+        }
         if let Err(error) = self.take_frames(cx, key) {
             cx.connections.refuse_invalid(cx.io, key, "client", &error);
             self.remove(cx, key);
@@ -298,157 +341,294 @@ impl ClientServer {
     }
 
     fn take_frames(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Result<(), WireError> {
-        let now = cx.io.clock().now;
-        // No request is judged by outdated rights.
-        let mut pause = self.gate.has_news().then_some(now);
         while let (Some(client), Some(connection)) = (self.clients.get_mut(key), cx.connections.get_mut(key))
         {
-            if let Some(until) = pause {
-                self.pause(key, until);
-                break;
-            }
-            let pipe = &mut connection.pipe;
-            if client.requests.in_flight() >= self.limits.requests_in_flight_max
+            let (pipe, in_flight) = (&mut connection.pipe, client.requests.in_flight());
+            if in_flight >= self.limits.requests_in_flight_max
                 || client.requests.in_flight_bytes() >= self.limits.request_bytes_in_flight_max
             {
                 client.hold = PauseReason::Own;
-                client.charge(&mut self.budget, pipe);
                 break;
             }
             let Some(header) = pipe.inbound.frame()? else {
                 self.receive(cx, key);
                 break;
             };
-            // The next large request of this client takes its turn behind those of the others.
-            if let Some(upload) = client.upload.take() {
-                self.uploads.remove(&upload);
-            }
-            client.charge(&mut self.budget, pipe);
             // A run waits until all its appends fit.
-            let (in_flight, requests) = (client.requests.in_flight(), wire::requests_in(&header));
+            let requests = wire::requests_in(&header);
             if in_flight > 0 && in_flight + requests > self.limits.requests_in_flight_max {
                 client.hold = PauseReason::Own;
                 break;
             }
-            let waits = match cost(&header) {
-                (Share::Reads, bytes) => client.read_waits(&self.budget, bytes),
-                (Share::Others, bytes) if !self.budget.takes(Share::Others, bytes) => {
-                    client.hold = PauseReason::Waits(bytes);
-                    self.waiting_others.push_back(key);
-                    break;
+            if matches!(header.kind, FrameKind::Keepalive | FrameKind::Cancel) {
+                pipe.inbound.advance();
+                match self.take_control(cx, key, &header)? {
+                    true => continue,
+                    false => break,
                 }
-                _ => false,
-            };
-            pause = self.gate.charge(&client.caller, header.frame_bytes(), now);
-            if header.kind == FrameKind::Keepalive {
-                pipe.inbound.advance();
-                continue;
-            }
-            if header.kind == FrameKind::Cancel {
-                let [number, 0, 0, 0, 0] = header.fields else {
-                    return Err(WireError::Field("unused fields of a cancel"));
-                };
-                pipe.inbound.advance();
-                let read =
-                    client.requests.cancel(number).map(|request| ClientRef { connection: key.0, request });
-                cx.events.extend(read.map(|client| TransportEvent::Cancelled { client }));
-                continue;
-            }
-            if !is_request(header.kind) {
-                return Err(WireError::Unexpected(header.kind));
             }
             let mut call = take_request(&header, pipe)?;
             self.tally.asked(header.kind, requests);
-            if let Some(run) = call.request.as_run() {
-                pause = self.gate.charge_run(&client.caller, run, now);
-            }
-            if let Err(error) = self.gate.pass(&mut client.caller, &mut call.request) {
-                let request = client.requests.ask(&call, now);
-                self.respond(cx.connections, ClientRef { connection: key.0, request }, Err(error));
-                continue;
-            }
-            // The read is put aside and the connection goes on, so that later appends do not wait for the read.
-            if waits {
-                client.requests.defer_read(call, now);
-                self.queue_reader(cx, key);
-                continue;
-            }
-            let request = client.requests.ask(&call, now);
-            if let Request::Write(Write::Operate {
-                partition,
-                operation: Operation::CloseSession { key: name, .. },
-            }) = call.request
+            // This is the short way of an append that needs no right and does not wait.
+            if client.account == AccountId::OPEN
+                && let Request::Write(Write::Append { .. }) = call.request
+                && let cost = call.request.profile().cost
+                && self.accounts.admit(AccountId::OPEN, &cost, || 0).is_ok()
             {
-                client.requests.close_session(partition, name);
-            } else if let Request::Write(Write::OpenSession { partition, key: name, .. }) = call.request {
-                let (max, within) = (self.limits.sessions_per_connection_max, self.limits.session_expiry);
-                if let Err(retry_after) = client.requests.may_open(partition, name, now, max, within) {
-                    let (scope, limit) = (SessionScope::Connection, max as u64);
-                    let full = RequestError::SessionsFull { scope, limit, retry_after };
-                    self.tally.refused(&full, 1);
-                    client.requests.answer(request, Err(full), 0);
-                    cx.connections.mark(key);
-                    continue;
-                }
+                let request = client.requests.ask(&call, &cost, self.accounts.now);
+                client.end_upload(&mut self.uploads);
+                client.charge(&mut self.accounts);
+                cx.events.push(TransportEvent::Request {
+                    client: ClientRef { connection: key.0, request },
+                    request: call.request,
+                });
+                continue;
             }
-            cx.events.push(TransportEvent::Request {
-                client: ClientRef { connection: key.0, request },
-                request: call.request,
-            });
+            let verdict = self.gate.pass(&mut client.caller, &mut call.request, &mut cx.connections.audit);
+            let frame_bytes = header.frame_bytes();
+            let refused = Cost { work_ns: REFUSAL.work_ns + frame_bytes as u64, ..REFUSAL };
+            let cost = *verdict.as_ref().unwrap_or(&refused);
+            if let Err(throttle) =
+                self.admit(cx, key, JudgedCall { call, frame_bytes, cost, refusal: verdict.err() })
+            {
+                self.pause(
+                    key,
+                    if cost.place == Place::Write { Waiter::Write } else { Waiter::Call },
+                    throttle,
+                );
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles a keepalive or a cancellation. Returns whether the connection goes on.
+    #[cold]
+    fn take_control(
+        &mut self,
+        cx: &mut NetContext<'_>,
+        key: SlabKey,
+        header: &FrameHeader,
+    ) -> Result<bool, WireError> {
+        let Some(client) = self.clients.get_mut(key) else { return Ok(false) };
+        let (account, of) = (client.account, |request| ClientRef { connection: key.0, request });
+        if header.kind == FrameKind::Cancel {
+            let [number, 0, 0, 0, 0] = header.fields else {
+                return Err(WireError::Field("unused fields of a cancel"));
+            };
+            match client.requests.pending.cancel(number) {
+                Some(Cancelled::AtShard(request)) => {
+                    cx.events.push(TransportEvent::Cancelled { client: of(request) })
+                }
+                Some(Cancelled::Aside(request)) => {
+                    let error = RequestError::unavailable(UnavailableReason::Late, "the read was cancelled");
+                    self.respond(cx.connections, of(request), Err(error));
+                }
+                None => {}
+            }
+        }
+        let admitted = self.accounts.admit(account, &CONTROL, || HEADER_BYTES);
+        Ok(admitted.map_err(|throttle| self.pause(key, Waiter::Call, throttle)).is_ok())
+    }
+
+    /// Charges a request, and passes it to the shard or refuses it. A request that has to wait stays with its client.
+    #[inline(never)]
+    fn admit(&mut self, cx: &mut NetContext<'_>, key: SlabKey, judged: JudgedCall) -> Result<(), Throttle> {
+        let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
+        let (account, now) = (client.account, self.accounts.now);
+        // A run counts against a rate like its single appends.
+        let wire_bytes = || match judged.call.request.as_run() {
+            Some(run) => run
+                .records()
+                .map(|record| HEADER_BYTES + padded(record.len()))
+                .sum::<usize>()
+                .max(judged.frame_bytes),
+            None => judged.frame_bytes,
+        };
+        if let Err(throttle) = self.accounts.admit(account, &judged.cost, wire_bytes) {
+            client.next = Some(Box::new(judged));
+            return Err(throttle);
+        }
+        let JudgedCall { call, cost, mut refusal, .. } = judged;
+        match (&refusal, &call.request) {
+            (Some(RequestError::Busy { .. }), _) => self.accounts.note(account, Limit::Audit),
+            (Some(_), _) => {}
+            _ if cost.place == Place::Wait
+                && self.accounts.check(account, Pool::Waits, cost.bytes).is_err() =>
+            {
+                self.accounts.note(account, Limit::Places);
+                refusal = Some(NO_PLACE);
+            }
+            (
+                _,
+                &Request::Write(Write::Operate { partition, operation: Operation::CloseSession { key, .. } }),
+            ) => {
+                client.requests.close_session(partition, key);
+            }
+            (_, &Request::Write(Write::OpenSession { partition, key, .. })) => {
+                let (max, within) = (self.limits.sessions_per_connection_max, self.limits.session_expiry);
+                let (scope, limit) = (SessionScope::Connection, max as u64);
+                let full = client.requests.may_open(partition, key, now, max, within).err();
+                refusal = full.map(|retry_after| RequestError::SessionsFull { scope, limit, retry_after });
+            }
+            _ => {}
+        }
+        let from = ClientRef { connection: key.0, request: client.requests.ask(&call, &cost, now) };
+        client.end_upload(&mut self.uploads);
+        client.charge(&mut self.accounts);
+        match refusal {
+            Some(error) => self.respond(cx.connections, from, Err(error)),
+            None if cost.answer_bytes == 0 => {
+                cx.events.push(TransportEvent::Request { client: from, request: call.request })
+            }
+            None => self.resume_reads(cx, key),
         }
         Ok(())
     }
 
     /// Receives more, unless that takes a larger buffer and there is no memory for it.
+    #[inline]
     fn receive(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let (Some(client), Some(connection)) = (self.clients.get_mut(key), cx.connections.get_mut(key))
         else {
             return;
         };
-        connection.pipe.note_partial(cx.io.clock().now);
-        client.hold = PauseReason::No;
-        let wants = connection.pipe.inbound.lends();
-        if wants <= CLIENT_BUFFER.1 {
-            if let Some(upload) = client.upload.take() {
-                self.uploads.remove(&upload);
-            }
-        } else {
-            let number = *client.upload.get_or_insert_with(|| {
+        connection.pipe.note_partial(self.accounts.now);
+        let (account, wants) = (client.account, connection.pipe.inbound.lends());
+        let has_waited = std::mem::replace(&mut client.hold, PauseReason::No) == PauseReason::Upload;
+        if wants > CLIENT_BUFFER.1 {
+            client.upload.get_or_insert_with(|| {
                 self.uploads_begun += 1;
-                self.uploads.insert(self.uploads_begun, key);
+                self.uploads.insert(self.uploads_begun, (account, key));
                 self.uploads_begun
             });
-            let first = self.uploads.first_key_value().is_some_and(|(first, _)| *first == number);
-            if !first && !self.budget.takes_upload(client.charged.upload, wants) {
+            let (more, own) = (wants.saturating_sub(client.charged[Pool::Uploads]), Some(&(account, key)));
+            // Uploads hold memory while they wait for more, so the oldest of each account need not keep to its share.
+            let proceeds = more == 0
+                || self.accounts.check(account, Pool::Uploads, more).is_ok()
+                || self.uploads.values().next() == own
+                || self.accounts.fits(account, more)
+                    && self.uploads.values().find(|(of, _)| *of == account) == own;
+            if !proceeds {
                 client.hold = PauseReason::Upload;
+                if !has_waited {
+                    self.accounts.note(account, Limit::Memory);
+                }
                 return;
             }
+            client.requests.pending.held[Pool::Uploads] = wants;
+            client.charge(&mut self.accounts);
         }
         connection.pipe.receive(cx.io);
-        client.charge(&mut self.budget, &connection.pipe);
+    }
+
+    /// See [`Transport::charge`](tidelog::internal::transport::Transport::charge).
+    pub(crate) fn charge(&mut self, of: ClientRef, work: Work) -> bool {
+        let (key, now) = (SlabKey(of.connection), self.accounts.now);
+        let Some(client) = self.clients.get_mut(key) else {
+            // Nobody waits for the answer to an orphan.
+            return matches!(work, Work::Hop(_)) || !self.end_orphan(of);
+        };
+        let (account, pending) = (client.account, &mut client.requests.pending);
+        if let Work::Hop(places) = work {
+            let is_allowed = self.accounts.check(account, Pool::Hops, places).is_ok();
+            pending.hop(of.request, places);
+            client.charge(&mut self.accounts);
+            return is_allowed;
+        }
+        let Some((pace, read)) = self.accounts.pace(account).zip(pending.read(of.request)) else {
+            return true;
+        };
+        let has_turn = std::mem::take(&mut read.has_turn) || read.is_repeat;
+        let Some(throttle) = pace.check_begun(now).err().filter(|_| !has_turn) else {
+            self.accounts.spend(account, EVALUATION_NS, 0);
+            return true;
+        };
+        match work {
+            Work::Read(from) => pending.repeat(of.request, Some(from)),
+            _ => pending.put_back(of.request),
+        }
+        self.queue_reader(key, throttle);
+        false
     }
 
     // --- answers -----------------------------------------------------------------------------------------
 
-    /// Queues an answer, unless its client is gone.
+    /// Queues an answer, unless its client is gone or its account cannot afford it yet.
     pub(crate) fn respond(&mut self, connections: &mut Connections, to: ClientRef, mut response: Response) {
         let key = SlabKey(to.connection);
         if connections.tls.is_some() {
             self.note_denial(connections, to, &mut response);
         }
-        if let (Some(client), Some(connection)) = (self.clients.get_mut(key), connections.get(key)) {
-            let requests = client.requests.answered_by(to.request);
-            let is_append = matches!(
-                response.as_ref().inspect_err(|error| self.tally.refused(error, requests)),
-                Ok(Reply::Appended { .. })
-            );
-            let arrived = client.requests.answer(to.request, response, self.budget.room());
-            if is_append {
-                self.tally.appended(arrived, requests);
-            }
-            client.charge(&mut self.budget, &connection.pipe);
-            connections.mark(key);
+        let is_append = matches!(response, Ok(Reply::Appended { .. }));
+        if !is_append && self.repeats(to, &response) {
+            return;
         }
+        let Some(client) = self.clients.get_mut(key) else {
+            self.end_orphan(to);
+            return;
+        };
+        let (account, asked) = (client.account, client.requests.pending.remove(to.request));
+        match &response {
+            Err(error) => self.tally.refused(error, asked.requests),
+            Ok(_) if is_append => self.tally.appended(asked.arrived, asked.requests),
+            Ok(_) => {}
+        }
+        let bytes = client.requests.answer(&asked, response, || self.accounts.room(account));
+        client.charge(&mut self.accounts);
+        if let Some(pace) = self.accounts.pace(account) {
+            pace.end_write(asked.arrived, if asked.place == Place::Write { asked.bytes } else { 0 });
+            self.accounts.spend(account, bytes as u64, bytes + (asked.requests - 1) * APPENDED_BYTES);
+        }
+        connections.mark(key);
+    }
+
+    /// Drops the answer to a read if the account cannot afford it, and repeats the read later. Returns whether it does.
+    #[inline(never)]
+    fn repeats(&mut self, to: ClientRef, response: &Response) -> bool {
+        let (key, now) = (SlabKey(to.connection), self.accounts.now);
+        let Some(client) = self.clients.get_mut(key) else { return false };
+        let (account, Some(read)) = (client.account, client.requests.pending.read(to.request)) else {
+            return false;
+        };
+        if read.is_repeat {
+            self.accounts.pace(account).into_iter().for_each(|pace| pace.end_repeat());
+            return false;
+        }
+        let (pool, bytes, found) = match response {
+            Ok(Reply::Records(it)) => {
+                let first = At::new(it.offsets.start, it.bounds.era);
+                (Pool::Answers, it.records.iter().map(Bytes::len).sum(), Some(first.into()))
+            }
+            Ok(Reply::Status(_)) => (Pool::Answers, STATUS_CHARGE, None),
+            Ok(Reply::Answer { answer }) => (Pool::Requests, answer.len(), None),
+            _ => return false,
+        };
+        let debt = self.accounts.pace(account).map_or(Ok(()), |pace| pace.check_begun(now));
+        let throttle = match bytes.saturating_sub(read.answer_bytes) {
+            _ if bytes <= Cost::CALL_BYTES => None,
+            // Its work is done, and its memory is reserved.
+            0 => debt.err().filter(|throttle| throttle.limit == Limit::Rate),
+            more => debt.and(self.accounts.check(account, pool, more)).err(),
+        };
+        let Some(throttle) = throttle else { return false };
+        client.requests.pending.repeat(to.request, found);
+        self.queue_reader(key, Throttle { until: throttle.until.or(Some(now)), ..throttle });
+        true
+    }
+
+    /// Releases a request of a closed connection. Returns whether there was one.
+    #[cold]
+    fn end_orphan(&mut self, of: ClientRef) -> bool {
+        let (request, nth) = ClientRef::parts(of.request);
+        let whole = ClientRef { request, ..of };
+        let Some((account, asked)) = self.orphans.get_mut(&whole) else { return false };
+        let (part, is_all) = asked.split(nth);
+        self.accounts.change(*account, &part.held(), &Holdings::default());
+        if is_all {
+            self.orphans.remove(&whole);
+        }
+        true
     }
 
     /// Audits an answer that is a denial. That of the consistent core becomes an error like the others.
@@ -456,7 +636,11 @@ impl ClientServer {
     fn note_denial(&self, connections: &mut Connections, to: ClientRef, response: &mut Response) {
         let key = SlabKey(to.connection);
         if let Ok(Reply::Appended { result: Some(result), .. }) = response
-            && self.clients.get(key).is_some_and(|client| client.requests.is_command(to.request))
+            && self
+                .clients
+                .get(key)
+                .and_then(|it| it.requests.pending.get(to.request))
+                .is_some_and(|it| it.is_command)
             && let Some(Outcome::Denied(why)) = Outcome::decode(result)
         {
             *response = Err(RequestError::Denied { why });
@@ -470,111 +654,165 @@ impl ClientServer {
     pub(crate) fn take_outgoing(&mut self, key: SlabKey) -> Outgoing {
         let Some(client) = self.clients.get_mut(key) else { return Outgoing::default() };
         let frames = client.requests.take();
-        // A rate counts the bytes from the end of their send on.
         let is_awaited = client.hold != PauseReason::No
             || client.requests.has_answers()
-            || client.requests.first_deferred_bytes().is_some()
-            || client.caller.has_rate();
+            || client.requests.pending.has_aside();
         Outgoing { frames, is_quiet: !is_awaited }
     }
 
     /// Releases the answers of a completed send, and resumes the client if it waited for that.
     pub(crate) fn sent(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let Some(client) = self.clients.get_mut(key) else { return };
-        let bytes = client.requests.sent();
-        let pause = self.gate.charge(&client.caller, bytes, cx.io.clock().now);
+        client.requests.sent();
+        client.charge(&mut self.accounts);
         if client.requests.has_answers() {
             cx.connections.mark(key);
         }
         let resumes = client.hold == PauseReason::Own;
-        if resumes {
-            client.hold = PauseReason::No;
+        if client.requests.pending.has_aside() {
+            self.accounts.now = cx.io.clock().now;
+            self.resume_reads(cx, key);
         }
-        self.queue_reader(cx, key);
-        match pause {
-            _ if !resumes => {}
-            Some(until) => self.pause(key, until),
-            None => self.read(cx, key),
+        if resumes {
+            self.read(cx, key);
         }
     }
 
-    // --- waits for memory --------------------------------------------------------------------------------
+    // --- waits for accounts ------------------------------------------------------------------------------
 
-    /// Queues a client for the memory that its first waiting read needs. If the client's own share is used up, its
-    /// next sent answer queues it.
-    fn queue_reader(&mut self, cx: &NetContext<'_>, key: SlabKey) {
-        let (Some(client), Some(connection)) = (self.clients.get_mut(key), cx.connections.get(key)) else {
-            return;
-        };
-        client.charge(&mut self.budget, &connection.pipe);
-        let able = client
-            .requests
-            .first_deferred_bytes()
-            .is_some_and(|bytes| self.budget.admits_for_connection(client.charged.reads, bytes));
-        if able && !std::mem::replace(&mut client.reads_wait, true) {
-            self.waiting_reads.push_back(key);
+    /// See [`Transport::throttled_for`](tidelog::internal::transport::Transport::throttled_for).
+    pub(crate) fn throttled_for(&self, key: SlabKey) -> Duration {
+        self.clients.get(key).map_or(Duration::ZERO, |client| client.throttled.0)
+    }
+
+    /// Stops reading from a client until its line moves.
+    #[cold]
+    fn pause(&mut self, key: SlabKey, waiter: Waiter, throttle: Throttle) {
+        let Some(client) = self.clients.get_mut(key) else { return };
+        (client.hold, client.throttled.1) = (PauseReason::Account, self.accounts.now);
+        self.accounts.note(client.account, throttle.limit);
+        self.lines.join(client.account, waiter, throttle, key);
+    }
+
+    /// Lets a client's reads wait in their line.
+    fn queue_reader(&mut self, key: SlabKey, throttle: Throttle) {
+        let Some(client) = self.clients.get_mut(key) else { return };
+        client.charge(&mut self.accounts);
+        if !std::mem::replace(&mut client.reads_wait, true) {
+            self.accounts.note(client.account, throttle.limit);
+            self.lines.join(client.account, Waiter::Read, throttle, key);
         }
+    }
+
+    /// Passes a client's reads to the shard as far as its account allows, unless other reads of the account wait.
+    #[inline(never)]
+    fn resume_reads(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
+        while let Some(client) =
+            self.clients.get(key).filter(|it| !it.reads_wait && it.can_resume(&self.limits))
+        {
+            let ahead = self.lines.throttle_of(client.account, Waiter::Read);
+            if let Some(throttle) = ahead.or_else(|| self.resume_read(cx, key).err()) {
+                self.queue_reader(key, throttle);
+            }
+        }
+    }
+
+    /// Passes a client's first read that is aside to the shard. Returns whether there was one with room on its connection.
+    fn resume_read(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Result<bool, Throttle> {
+        let Some(client) = self.clients.get_mut(key) else { return Ok(false) };
+        let Some(read) = client.requests.pending.first_aside().filter(|_| client.can_resume(&self.limits))
+        else {
+            client.reads_wait = false;
+            return Ok(false);
+        };
+        let (account, now) = (client.account, self.accounts.now);
+        self.accounts.check(account, Pool::Answers, read.answer_bytes)?;
+        // The answer to a repeated query is small, and needs room among the requests. These may all be such queries.
+        let has_answers =
+            client.requests.in_flight() > client.requests.pending.len() || client.charged[Pool::Answers] > 0;
+        if read.is_repeat && read.is_query() && has_answers && self.accounts.room(account) < read.answer_bytes
+        {
+            return Err(Limit::Memory.into());
+        }
+        if let Some(pace) = self.accounts.pace(account) {
+            if read.is_repeat || read.is_query() {
+                pace.check(now)?
+            } else {
+                pace.check_begun(now)?
+            }
+            if read.is_repeat {
+                pace.begin_repeat(now)?;
+            }
+        }
+        self.accounts.spend(account, EVALUATION_NS, 0);
+        if let Some((request, read)) = client.requests.pending.resume(now) {
+            cx.events.push(TransportEvent::Request {
+                client: ClientRef { connection: key.0, request },
+                request: read,
+            });
+        }
+        client.charge(&mut self.accounts);
+        Ok(true)
     }
 
     /// Whether [`Self::resume_waiting`] may have work.
+    #[inline]
     pub(crate) fn has_waiting(&self) -> bool {
-        !(self.waiting_others.is_empty() && self.waiting_reads.is_empty() && self.uploads.is_empty())
+        self.gate.has_news() || !self.lines.is_empty() || !self.uploads.is_empty()
     }
 
-    /// Resumes the clients that wait for memory, longest-waiting first.
+    /// The time at which [`Self::resume_waiting`] has work, unless an answer leaves earlier.
+    pub(crate) fn deadline(&self) -> Option<Monotonic> {
+        if self.gate.has_news() { Some(Monotonic(0)) } else { self.lines.deadline }
+    }
+
+    /// Applies changed rights, and resumes the clients whose accounts allow it.
+    #[inline(never)]
     pub(crate) fn resume_waiting(&mut self, cx: &mut NetContext<'_>) {
-        while let Some(key) = self.waiting_others.front().copied() {
-            if let Some(client) = self.clients.get_mut(key)
-                && let PauseReason::Waits(bytes) = client.hold
-            {
-                if !self.budget.takes(Share::Others, bytes) {
+        if self.gate.take_news() {
+            self.review(cx);
+        }
+        let mut lines = self.lines.take();
+        let moved = Vec::from_iter(lines.extract_if(.., |line| self.advance(cx, line)));
+        lines.extend(moved.into_iter().filter(|line| !line.connections.is_empty()));
+        self.lines.put_back(lines);
+        let mut stuck = Vec::new();
+        for (account, key) in Vec::from_iter(self.uploads.values().copied()) {
+            if !stuck.contains(&account) && self.upload_waits(key) {
+                self.receive(cx, key);
+                stuck.extend(self.upload_waits(key).then_some(account));
+            }
+        }
+    }
+
+    /// Serves a line until its first connection has to wait. Returns whether it has moved.
+    fn advance(&mut self, cx: &mut NetContext<'_>, line: &mut Line) -> bool {
+        let mut has_moved = false;
+        while let Some(&key) = line.connections.front() {
+            let stays = match (line.waiter, self.clients.get_mut(key)) {
+                (Waiter::Read, _) | (_, None) => self.resume_read(cx, key),
+                (_, Some(client)) => match client.take_next(self.accounts.now) {
+                    Some(judged) => self.admit(cx, key, *judged),
+                    None => self.accounts.admit(line.account, &CONTROL, || HEADER_BYTES),
+                }
+                .map(|()| self.read(cx, key))
+                .map(|()| false),
+            };
+            match stays {
+                Ok(true) => line.connections.rotate_left(1),
+                Ok(false) => _ = line.connections.pop_front(),
+                Err(throttle) => {
+                    line.throttle = throttle;
                     break;
                 }
-                client.hold = PauseReason::No;
-                self.waiting_others.pop_front();
-                self.read(cx, key);
-            } else {
-                self.waiting_others.pop_front();
             }
+            has_moved = true;
         }
-        while let Some(key) = self.waiting_reads.front().copied() {
-            if let Some(client) = self.clients.get_mut(key) {
-                if client
-                    .requests
-                    .first_deferred_bytes()
-                    .is_some_and(|bytes| !self.budget.takes(Share::Reads, bytes))
-                {
-                    break;
-                }
-                if let Some((request, read)) = client.requests.take_deferred_read() {
-                    let from = ClientRef { connection: key.0, request };
-                    cx.events.push(TransportEvent::Request { client: from, request: read });
-                }
-                client.reads_wait = false;
-            }
-            self.waiting_reads.pop_front();
-            self.queue_reader(cx, key);
-        }
-        if self.uploads.is_empty() {
-            return;
-        }
-        for key in self.uploads.values().copied().filter(|key| self.upload_waits(*key)).collect::<Vec<_>>() {
-            self.receive(cx, key);
-            if self.upload_waits(key) {
-                break;
-            }
-        }
+        has_moved
     }
 
     fn upload_waits(&self, key: SlabKey) -> bool {
         self.clients.get(key).is_some_and(|client| client.hold == PauseReason::Upload)
-    }
-
-    /// Whether clients wait for memory.
-    fn has_memory_pressure(&self) -> bool {
-        let first = |waiting: &VecDeque<SlabKey>| waiting.front().and_then(|key| self.clients.get(*key));
-        first(&self.waiting_reads).is_some_and(|client| client.reads_wait)
-            || first(&self.waiting_others).is_some_and(|client| client.hold != PauseReason::No)
     }
 
     // --- time-outs ---------------------------------------------------------------------------------------
@@ -586,7 +824,7 @@ impl ClientServer {
         key: SlabKey,
         now: Monotonic,
     ) -> Option<&'static str> {
-        let ClientState { requests, hold, .. } = self.clients.get(key)?;
+        let ClientState { requests, hold, account, .. } = self.clients.get(key)?;
         let (pipe, limits) = (&cx.connections.get(key)?.pipe, &self.limits);
         let (silent, unsent) = (now.since(pipe.last_received), now.since(pipe.last_sent));
         if *hold != PauseReason::No && !pipe.is_receiving() && pipe.is_abandoned(cx.io) {
@@ -604,12 +842,13 @@ impl ClientServer {
         if unsent >= limits.send_timeout && pipe.is_sending() {
             return Some("the client does not read its answers");
         }
-        if unsent >= limits.pressed_send_timeout && pipe.is_sending() && self.has_memory_pressure() {
+        let is_needed = || self.lines.pressed().any(|other| self.accounts.holds_as_much(*account, other));
+        if unsent >= limits.pressed_send_timeout && pipe.is_sending() && is_needed() {
             return Some("the client does not read its answers, and the memory is needed for other clients");
         }
         // A client that waits for memory gets a keepalive too. The write also shows whether it is still there.
         if unsent >= limits.client_keepalive
-            && (requests.unanswered() > 0 || *hold != PauseReason::No)
+            && (requests.pending.len() > 0 || *hold != PauseReason::No)
             && !requests.has_answers()
             && !pipe.is_sending()
         {
@@ -625,25 +864,6 @@ fn take_request(header: &FrameHeader, pipe: &mut Pipe) -> Result<ClientCall, Wir
     let call = wire::decode_request(header, pipe.inbound.meta(), payload);
     pipe.inbound.advance();
     call
-}
-
-fn is_request(kind: FrameKind) -> bool {
-    matches!(
-        kind,
-        FrameKind::AppendRequest
-            | FrameKind::AppendIf
-            | FrameKind::AppendRun
-            | FrameKind::OpenSession
-            | FrameKind::Command
-            | FrameKind::Read
-            | FrameKind::Operate
-            | FrameKind::Export
-            | FrameKind::Import
-            | FrameKind::Status
-            | FrameKind::Admin
-            | FrameKind::Routes
-            | FrameKind::Query
-    )
 }
 
 #[cfg(test)]
@@ -706,8 +926,12 @@ mod tests {
             ask(&mut rig, &mut server, key, 1);
         }
         for key in [keys[0], keys[2], keys[1]] {
-            assert_eq!(requests(&mut rig).iter().map(|from| from.connection).collect::<Vec<_>>(), [key.0]);
+            let [from] = requests(&mut rig)[..] else { panic!("one request fits") };
+            assert_eq!(from.connection, key.0);
             server.close(&mut rig.cx(), key);
+            server.resume_waiting(&mut rig.cx());
+            assert_eq!(requests(&mut rig), [], "the shard still has the request");
+            server.respond(&mut rig.connections, from, Err(RequestError::Unknown));
             server.resume_waiting(&mut rig.cx());
         }
         assert_eq!(server.bytes(), 0);

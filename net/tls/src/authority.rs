@@ -71,7 +71,12 @@ impl Authority {
         hosts: &[String],
         valid: Range<Duration>,
     ) -> Result<Files, TlsError> {
-        let uri = CertificateName { cluster: self.cluster.clone(), principal: principal.clone() }.to_string();
+        let uri = CertificateName {
+            cluster: self.cluster.clone(),
+            principal: principal.clone(),
+            is_workload: false,
+        }
+        .to_string();
         let files = Authority::files(&self.dir, principal);
         CertificateName::among([&*uri].into_iter())
             .map_err(|why| TlsError::at(&files.certificate)(format!("it {why}")))?;

@@ -139,8 +139,8 @@ impl LayerFactory for Credentials {
         secret.as_ref().map(|secret| secret.public()).map_err(TlsError::to_string)
     }
 
-    fn expiry(&self) -> Option<WallMs> {
-        self.endpoint().expiry
+    fn validity(&self) -> Option<std::ops::Range<WallMs>> {
+        self.endpoint().validity.clone()
     }
 }
 

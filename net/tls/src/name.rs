@@ -3,33 +3,60 @@
 use tidelog_types::{NodeId, Principal};
 
 const SCHEME: &str = "tidelog://";
+const SPIFFE: &str = "spiffe://";
 
 /// A principal, and the cluster that it belongs to.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct CertificateName {
+    /// In a SPIFFE ID, this is the trust domain and the path before the principal.
     pub(crate) cluster: String,
     pub(crate) principal: Principal,
+    /// Whether this is a SPIFFE ID that names no cluster. It is a client of all clusters in its trust domain.
+    pub(crate) is_workload: bool,
 }
 
 impl CertificateName {
-    /// Finds the one name among the URIs of a certificate.
+    /// Finds the one name among the URIs of a certificate. A SPIFFE ID counts only as the sole URI, as its standard says.
     pub(crate) fn among<'a>(uris: impl Iterator<Item = &'a str>) -> Result<CertificateName, String> {
-        let mut ours = uris.filter_map(|uri| uri.strip_prefix(SCHEME));
-        ours.next().filter(|_| ours.next().is_none()).and_then(CertificateName::parse).ok_or_else(|| {
-            format!("has no valid name: it needs one URI {SCHEME}CLUSTER/node/ID or {SCHEME}CLUSTER/client/NAME as an alternative name")
+        let uris = Vec::from_iter(uris);
+        let name =
+            match (&Vec::from_iter(uris.iter().filter_map(|uri| uri.strip_prefix(SCHEME)))[..], &uris[..]) {
+                ([ours], _) => {
+                    CertificateName::parse(ours).filter(|it| !it.is_workload && !it.cluster.contains('/'))
+                }
+                (_, [only]) => only.strip_prefix(SPIFFE).and_then(CertificateName::parse),
+                _ => None,
+            };
+        name.ok_or_else(|| {
+            format!("has no valid name: it needs one URI {SCHEME}CLUSTER/node/ID or {SCHEME}CLUSTER/client/NAME, or a SPIFFE ID that docs/security.md allows, as an alternative name")
         })
     }
 
     fn parse(text: &str) -> Option<CertificateName> {
-        let (cluster, rest) = text.split_once('/')?;
-        let (kind, name) = rest.split_once('/')?;
-        Principal::check_name(cluster).and(Principal::check_name(name)).ok()?;
-        let principal = match kind {
-            "node" => Principal::Node(NodeId(name.parse().ok()?)),
-            "client" => Principal::Client(name.into()),
+        let parts = Vec::from_iter(text.split('/'));
+        parts.iter().try_for_each(|part| Principal::check_name(part)).ok()?;
+        let (cluster, principal, is_workload) = match &parts[..] {
+            [cluster @ .., "node", id] if !cluster.is_empty() => {
+                (cluster, Principal::Node(NodeId(id.parse().ok()?)), false)
+            }
+            [cluster @ .., "client", name] if !cluster.is_empty() => {
+                (cluster, Principal::Client((*name).into()), false)
+            }
+            // A dot in the path would give two workloads one name.
+            [_, path @ ..] if !path.is_empty() && !path.iter().any(|part| part.contains('.')) => {
+                let name = format!("spiffe.{}", path.join("."));
+                Principal::check_name(&name).ok()?;
+                (&parts[..1], Principal::Client(name), true)
+            }
             _ => return None,
         };
-        Some(CertificateName { cluster: cluster.into(), principal })
+        Some(CertificateName { cluster: cluster.join("/"), principal, is_workload })
+    }
+
+    /// Whether the holders of the two names may talk to each other.
+    pub(crate) fn shares_cluster(&self, other: &CertificateName) -> bool {
+        let same_domain = self.cluster.split('/').next() == other.cluster.split('/').next();
+        self.cluster == other.cluster || same_domain && (self.is_workload || other.is_workload)
     }
 }
 
@@ -39,5 +66,38 @@ impl core::fmt::Display for CertificateName {
             Principal::Node(node) => write!(f, "{SCHEME}{}/node/{node}", self.cluster),
             Principal::Client(name) => write!(f, "{SCHEME}{}/client/{name}", self.cluster),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(uris: &str) -> Option<CertificateName> {
+        CertificateName::among(uris.split(' ')).ok()
+    }
+
+    #[test]
+    fn a_spiffe_id_names_one_principal_of_its_cluster_or_trust_domain() {
+        let node = name("spiffe://example.org/tidelog/orders/node/1").unwrap();
+        for (uris, expected) in [
+            ("spiffe://example.org/tidelog/orders/node/2", Some("node 2")),
+            ("spiffe://example.org/tidelog/orders/client/shop", Some("client shop")),
+            ("spiffe://example.org/ns/shop/sa/api", Some("client spiffe.ns.shop.sa.api")),
+            ("spiffe://example.org/admin", Some("client spiffe.admin")),
+            ("spiffe://example.org/ns/shop.sa/api", None),
+            ("spiffe://example.org/tidelog/staging/node/2", None),
+            ("spiffe://example.com/ns/shop/sa/api", None),
+            ("spiffe://example.org/a spiffe://example.org/b", None),
+            ("spiffe://example.org", None),
+            ("tidelog://example.org/admin", None),
+        ] {
+            let accepted = name(uris).filter(|it| it.shares_cluster(&node) && node.shares_cluster(it));
+            assert_eq!(accepted.map(|it| it.principal.to_string()).as_deref(), expected, "{uris}");
+        }
+        assert_eq!(
+            name("spiffe://example.org/a tidelog://c/node/3").unwrap().principal,
+            Principal::Node(NodeId(3))
+        );
     }
 }

@@ -20,16 +20,22 @@ use rustls::{
 };
 use std::io::{BufRead, IoSlice, Write};
 use std::net::Ipv4Addr;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_connection::{ByteLayer, NODE_PROTOCOL, ProvenIdentity};
 use tidelog_types::{NodeId, Principal, WallMs};
 
+/// The most bytes that the other end may send before it is proven. A chain of five certificates with RSA 4096 has 10 KiB.
+const HANDSHAKE_BYTES_MAX: usize = 24 << 10;
+/// The most certificates that follow its own.
+const INTERMEDIATES_MAX: usize = 4;
+
 /// The settings that follow from one state of the files.
 pub(crate) struct TlsEndpoint {
     pub(crate) name: CertificateName,
-    pub(crate) expiry: Option<WallMs>,
+    pub(crate) validity: Option<Range<WallMs>>,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
@@ -53,7 +59,7 @@ impl TlsEndpoint {
         let chain = certificates(&files.certificate, chain)?;
         let own_is = |what: String| TlsError::at(&files.certificate)(format!("the certificate {what}"));
         let name = name_in(&chain[0]).map_err(own_is)?;
-        let judge = Arc::new(CertificateVerifier::new(&files.ca, ca, &name.cluster, &provider)?);
+        let judge = Arc::new(CertificateVerifier::new(&files.ca, ca, &name, &provider)?);
         let (own, rest, now) = (&chain[0], &chain[1..], UnixTime::now());
         if let Some(node) = node {
             if name.principal != Principal::Node(node) {
@@ -62,7 +68,7 @@ impl TlsEndpoint {
             let valid = judge.check_node(own, rest, now).and(judge.verify_client_cert(own, rest, now));
             valid.map_err(|error| own_is(fault(&error)))?;
         }
-        let expiry = judge.expiry(own, rest);
+        let validity = judge.validity(own, rest);
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|_| "it has no unencrypted private key in the PEM format");
         let key = key.map_err(TlsError::at(&files.key))?;
@@ -79,7 +85,7 @@ impl TlsEndpoint {
                 .with_custom_certificate_verifier(judge)
                 .with_client_auth_cert(chain, key)?;
             client.resumption = rustls::client::Resumption::disabled();
-            Ok(TlsEndpoint { name, expiry, server: Arc::new(server), client: Arc::new(client) })
+            Ok(TlsEndpoint { name, validity, server: Arc::new(server), client: Arc::new(client) })
         };
         build().map_err(|error: Error| {
             TlsError::at(&files.key)(format!(
@@ -128,7 +134,7 @@ fn name_in(certificate: &CertificateDer<'_>) -> Result<CertificateName, String> 
 /// The judge of the other end's certificate: its chain, its time, its purpose and its name.
 #[derive(Debug)]
 struct CertificateVerifier {
-    cluster: String,
+    own: CertificateName,
     roots: Arc<RootCertStore>,
     of_clients: Arc<dyn ClientCertVerifier>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -138,7 +144,7 @@ impl CertificateVerifier {
     fn new(
         path: &Path,
         ca: &[u8],
-        cluster: &str,
+        own: &CertificateName,
         provider: &Arc<CryptoProvider>,
     ) -> Result<CertificateVerifier, TlsError> {
         let mut roots = RootCertStore::empty();
@@ -150,7 +156,7 @@ impl CertificateVerifier {
         let of_clients =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider)).build();
         Ok(CertificateVerifier {
-            cluster: cluster.into(),
+            own: own.clone(),
             roots,
             of_clients: of_clients.map_err(TlsError::at(path))?,
             algorithms,
@@ -159,8 +165,11 @@ impl CertificateVerifier {
 
     fn check_name(&self, certificate: &CertificateDer<'_>, must_be_node: bool) -> Result<(), Error> {
         let why = match name_in(certificate) {
-            Ok(CertificateName { cluster, .. }) if cluster != self.cluster => {
-                format!("is for the cluster {cluster:?}, and this end's is for {:?}", self.cluster)
+            Ok(other) if !other.shares_cluster(&self.own) => {
+                format!(
+                    "is for the cluster {:?}, and this end's is for {:?}",
+                    other.cluster, self.own.cluster
+                )
             }
             Ok(CertificateName { principal: client @ Principal::Client(_), .. }) if must_be_node => {
                 format!("names {client}, not a node")
@@ -168,7 +177,7 @@ impl CertificateVerifier {
             Ok(_) => return Ok(()),
             Err(why) => why,
         };
-        Err(CertificateError::Other(OtherError(Arc::new(WrongName(why)))).into())
+        Err(Unfit(why).into())
     }
 
     fn check_node(
@@ -177,6 +186,7 @@ impl CertificateVerifier {
         rest: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
+        check_length(rest)?;
         let parsed = ParsedCertificate::try_from(own)?;
         rustls::client::verify_server_cert_signed_by_trust_anchor(
             &parsed,
@@ -188,8 +198,8 @@ impl CertificateVerifier {
         self.check_name(own, true)
     }
 
-    /// The first expiry in a chain. rustls tells it only in the error for a later time.
-    fn expiry(&self, own: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Option<WallMs> {
+    /// The start of a certificate, and the first expiry in its chain. rustls tells them only in the errors for other times.
+    fn validity(&self, own: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Option<Range<WallMs>> {
         let earlier = |at: &UnixTime| match self.of_clients.verify_client_cert(own, rest, *at) {
             Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
                 Some(not_after)
@@ -198,13 +208,35 @@ impl CertificateVerifier {
         };
         let first =
             std::iter::successors(earlier(&UnixTime::since_unix_epoch(Duration::MAX)), earlier).last();
-        first.map(|at| WallMs(at.as_secs().saturating_mul(1000)))
+        let epoch = UnixTime::since_unix_epoch(Duration::ZERO);
+        let start = match self.of_clients.verify_client_cert(own, rest, epoch) {
+            Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. })) => {
+                not_before
+            }
+            _ => epoch,
+        };
+        let [start, end] = [start, first?].map(|at| WallMs(at.as_secs().saturating_mul(1000)));
+        Some(start..end)
     }
 }
 
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct WrongName(String);
+struct Unfit(String);
+
+impl From<Unfit> for Error {
+    fn from(why: Unfit) -> Error {
+        CertificateError::Other(OtherError(Arc::new(why))).into()
+    }
+}
+
+/// Bounds the search for a path to a root, which tries every order of the certificates.
+fn check_length(rest: &[CertificateDer<'_>]) -> Result<(), Unfit> {
+    if rest.len() <= INTERMEDIATES_MAX {
+        return Ok(());
+    }
+    Err(Unfit(format!("comes with {} further certificates, and may have {INTERMEDIATES_MAX}", rest.len())))
+}
 
 /// The methods that both kinds of verifier have.
 macro_rules! signatures {
@@ -255,6 +287,7 @@ impl ClientCertVerifier for CertificateVerifier {
         rest: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        check_length(rest)?;
         let verified = self.of_clients.verify_client_cert(own, rest, now)?;
         self.check_name(own, false).map(|()| verified)
     }
@@ -273,6 +306,8 @@ struct TlsSession {
     secret: Option<Arc<DirectorySecret>>,
     stage: TlsStage,
     has_ended: bool,
+    /// The bytes that have arrived before the other end was proven.
+    unproven_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -286,7 +321,7 @@ enum TlsStage {
 impl TlsSession {
     fn boxed(mut tls: Connection, secret: Option<Arc<DirectorySecret>>) -> Box<dyn ByteLayer> {
         tls.set_buffer_limit(None); // the pipe has one bounded send at a time
-        Box::new(TlsSession { tls, secret, stage: TlsStage::Handshake, has_ended: false })
+        Box::new(TlsSession { tls, secret, stage: TlsStage::Handshake, has_ended: false, unproven_bytes: 0 })
     }
 
     /// The value that this end, or the other one, signs with the key of its data directory.
@@ -341,7 +376,7 @@ impl ByteLayer for TlsSession {
     fn decode(&mut self, mut received: &[u8], frames: &mut dyn FnMut(&[u8])) -> Result<(), String> {
         // rustls takes nothing after the other end's notice of a close.
         while !received.is_empty()
-            && self.tls.read_tls(&mut received).map_err(|error| format!("TLS: {error}"))? > 0
+            && let bytes @ 1.. = self.tls.read_tls(&mut received).map_err(|error| format!("TLS: {error}"))?
         {
             self.has_ended =
                 self.tls.process_new_packets().map_err(|error| explain(&error))?.peer_has_closed();
@@ -349,6 +384,14 @@ impl ByteLayer for TlsSession {
                 self.stage = self.end_handshake()?;
             }
             self.drain(frames)?;
+            if self.proven().is_none() {
+                self.unproven_bytes += bytes;
+                if self.unproven_bytes > HANDSHAKE_BYTES_MAX {
+                    return Err(format!(
+                        "TLS: the other end's handshake has more than {HANDSHAKE_BYTES_MAX} bytes"
+                    ));
+                }
+            }
         }
         Ok(())
     }
@@ -393,7 +436,7 @@ fn fault(error: &Error) -> String {
         Error::InvalidCertificate(C::UnknownIssuer | C::BadSignature) => {
             "is not signed by a CA that this end trusts: check the file of the CA".into()
         }
-        Error::InvalidCertificate(C::Other(OtherError(why))) if why.is::<WrongName>() => why.to_string(),
+        Error::InvalidCertificate(C::Other(OtherError(why))) if why.is::<Unfit>() => why.to_string(),
         Error::InvalidCertificate(other) => format!("is not valid: {other}"),
         other => format!("is not valid: {other}"),
     }
@@ -411,7 +454,7 @@ fn explain(error: &Error) -> String {
             refused("is not signed by a CA that it trusts")
         }
         Error::AlertReceived(A::CertificateUnknown | A::BadCertificate) => {
-            refused("has the wrong name or is for another cluster")
+            refused("has the wrong name, is for another cluster, or has too long a chain")
         }
         Error::AlertReceived(A::UnsupportedCertificate) => {
             refused("is not meant for this use (extendedKeyUsage)")

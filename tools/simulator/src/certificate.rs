@@ -49,7 +49,7 @@ impl LayerFactory for Certificate {
         Ok(key_of(self.0))
     }
 
-    fn expiry(&self) -> Option<WallMs> {
+    fn validity(&self) -> Option<std::ops::Range<WallMs>> {
         None
     }
 }

@@ -315,6 +315,12 @@ impl Transport for TapTransport {
     fn room(&self, to: NodeId, partition: PartitionId) -> usize {
         self.inner.room(to, partition)
     }
+    fn charge(&mut self, client: ClientRef, work: tidelog::internal::transport::Work) -> bool {
+        self.inner.charge(client, work)
+    }
+    fn throttled_for(&self, connection: u64) -> std::time::Duration {
+        self.inner.throttled_for(connection)
+    }
     fn respond(&mut self, client: ClientRef, response: Response) {
         self.inner.respond(client, response);
     }

@@ -5,7 +5,7 @@
 use super::secured::SecuredStream;
 use std::collections::VecDeque;
 use std::io::{Error, ErrorKind, Read, Result, Write};
-use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidelog_bench::clock::{self, Moment};
@@ -21,9 +21,12 @@ const HEADERS_MAX: usize = 64;
 const PAGE_BYTES_MAX: u64 = 64 << 20;
 /// The time for a request and its response together.
 const TIME_MAX: Duration = Duration::from_secs(10);
+/// The least time between two connections. Each costs a thread and a handshake, on the processors of the shards.
+const ACCEPT_EVERY: Duration = Duration::from_millis(4);
 /// The pause while descriptors or threads are used up.
 const PAUSE: Duration = Duration::from_millis(10);
 
+#[derive(Clone)]
 pub(super) struct Response {
     pub(super) code: u16,
     pub(super) content_type: &'static str,
@@ -36,11 +39,17 @@ impl Response {
     }
 }
 
-/// Returns the page for a path and a caller.
-type Pages<'a> = &'a (dyn Fn(&str, Option<&Principal>) -> Response + Sync);
+/// The content of a port.
+pub(super) trait Site: Sync {
+    /// Returns the page for a path and a caller.
+    fn page(&self, path: &str, who: Option<&Principal>) -> Response;
+
+    /// Takes note of a failed handshake, or of a page with the code 403.
+    fn refused(&self, who: Option<&Principal>, from: SocketAddr, why: &str);
+}
 
 /// Answers requests until the process ends. With `tls`, the caller chooses between HTTP and HTTPS.
-pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, pages: Pages<'_>) {
+pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, site: &dyn Site) {
     let mut open: VecDeque<Weak<TcpStream>> = VecDeque::new();
     std::thread::scope(|scope| {
         loop {
@@ -56,16 +65,23 @@ pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, page
                 .filter_map(Weak::upgrade)
                 .skip(CONNECTIONS_MAX)
                 .for_each(|old| drop(old.shutdown(Shutdown::Both)));
-            drop(std::thread::Builder::new().spawn_scoped(scope, move || answer(&stream, tls, pages)));
+            drop(std::thread::Builder::new().spawn_scoped(scope, move || answer(&stream, tls, site)));
+            std::thread::park_timeout(ACCEPT_EVERY);
         }
     })
 }
 
-fn answer(stream: &TcpStream, tls: Option<&dyn LayerFactory>, pages: Pages<'_>) -> Result<()> {
+fn answer(stream: &TcpStream, tls: Option<&dyn LayerFactory>, site: &dyn Site) -> Result<()> {
+    let from = stream.peer_addr()?;
     let (stream, mut first) = (DeadlineStream::new(stream), [0; 2]);
     stream.wait(|stream| stream.peek(&mut first))?;
     let mut stream =
-        SecuredStream::new(stream, tls.filter(|_| begins_handshake(&first)).map(LayerFactory::accepted))?;
+        SecuredStream::new(stream, tls.filter(|_| begins_handshake(&first)).map(LayerFactory::accepted))
+            .inspect_err(|error| {
+                if error.kind() == ErrorKind::Other {
+                    site.refused(None, from, &error.to_string());
+                }
+            })?;
     let (mut head, mut bytes) = ([0; HEAD_BYTES_MAX], 0);
     let (Response { code, content_type, body }, has_body) = loop {
         let read = stream.read(&mut head[bytes..])?;
@@ -78,10 +94,14 @@ fn answer(stream: &TcpStream, tls: Option<&dyn LayerFactory>, pages: Pages<'_>) 
             request.path,
         ) {
             (Ok(false), ..) if read > 0 && bytes < HEAD_BYTES_MAX => continue,
-            (Ok(true), Some(method @ ("GET" | "HEAD")), Some(path)) => (
-                pages(path.split_once('?').map_or(path, |(path, _)| path), stream.principal()),
-                method == "GET",
-            ),
+            (Ok(true), Some(method @ ("GET" | "HEAD")), Some(path)) => {
+                let path = path.split_once('?').map_or(path, |(path, _)| path);
+                let page = site.page(path, stream.principal());
+                if page.code == 403 {
+                    site.refused(stream.principal(), from, &format!("{path:.64}: {}", page.body.trim_end()));
+                }
+                (page, method == "GET")
+            }
             (Ok(true), ..) => (Response::text(405, "This port only answers GET and HEAD.\n"), true),
             _ => (Response::text(400, "This port takes HTTP/1 requests of at most 8 KiB.\n"), true),
         };
@@ -159,10 +179,20 @@ impl Write for DeadlineStream<'_> {
 mod tests {
     use super::*;
 
+    struct Echo;
+
+    impl Site for Echo {
+        fn page(&self, path: &str, _: Option<&Principal>) -> Response {
+            Response::text(200, path)
+        }
+
+        fn refused(&self, _: Option<&Principal>, _: SocketAddr, _: &str) {}
+    }
+
     fn echo_server() -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        std::thread::spawn(move || serve(&listener, None, &|path, _| Response::text(200, path)));
+        std::thread::spawn(move || serve(&listener, None, &Echo));
         address
     }
 

@@ -165,6 +165,12 @@ impl Collector for NodeMetrics {
         family(out, ("requests_total", Counter, "Requests of clients."), requests)?;
         let errors = self.by("kind", |r| r.traffic.errors.iter().map(|(kind, n)| (kind, *n as f64)));
         family(out, ("request_errors_total", Counter, "Errors that clients were told."), errors)?;
+        let throttles = self.by("limit", |r| r.traffic.throttles.iter().map(|(limit, n)| (limit, *n as f64)));
+        family(
+            out,
+            ("throttles_total", Counter, "Times that a client has met a limit of its account."),
+            throttles,
+        )?;
         let used = self.by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.used as f64)));
         family(out, ("queue_used", Gauge, "Content of a queue, in the unit that ends its name."), used)?;
         let limits = self.by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.limit as f64)));
@@ -205,6 +211,25 @@ fn octaves(histogram: &Histogram, per_unit: f64) -> Vec<(f64, u64)> {
         Some((end, std::mem::take(&mut joined)))
     };
     histogram.buckets().filter_map(octave).collect()
+}
+
+/// The principals that each shard has throttled most.
+#[derive(Debug)]
+pub(super) struct ClientMetrics(pub(super) Vec<Arc<ShardReport>>);
+
+impl Collector for ClientMetrics {
+    fn encode(&self, mut out: DescriptorEncoder<'_>) -> Result {
+        let series = self.0.iter().flat_map(|report| {
+            report.traffic.throttled.iter().map(|(who, limit, count)| {
+                (vec![shard(report), ("principal", who.clone()), ("limit", (*limit).into())], *count as f64)
+            })
+        });
+        family(
+            &mut out,
+            ("client_throttles_total", Counter, "Times that this principal has met this limit."),
+            series,
+        )
+    }
 }
 
 /// The metrics of each log, summed over the node's replicas of it.

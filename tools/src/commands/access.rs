@@ -13,7 +13,7 @@ use tidelog_tls::Credentials;
 use tidelog_types::{NodeId, Principal};
 
 pub(crate) const ACL_EXAMPLES: &str = "Examples:
-  tidelog acl grant shop read,append --logs orders --cluster 127.0.0.1:7101
+  tidelog acl grant shop read,append --log orders --cluster 127.0.0.1:7101
   tidelog acl list --cluster 127.0.0.1:7101
 
 A client with a certificate has no right until it is granted. Connections without TLS have all rights, where a node accepts them. \
@@ -23,10 +23,10 @@ const GRANT_EXAMPLES: &str = "Examples:
   tidelog acl grant shop read,write --keys shop/ --resources shop/ --cluster 127.0.0.1:7101
   tidelog acl grant monitor observe --cluster 127.0.0.1:7101
 
-An empty prefix covers all names. No right includes another one, except admin.";
+--log, --key and --resource take one name. Their plurals take a prefix, and an empty one covers all names. No right includes another one, except admin.";
 const REVOKE_EXAMPLES: &str = "Examples:
-  tidelog acl grant intern read,append --logs orders --cluster 127.0.0.1:7101
-  tidelog acl revoke intern append --logs orders --cluster 127.0.0.1:7101
+  tidelog acl grant intern read,append --log orders --cluster 127.0.0.1:7101
+  tidelog acl revoke intern append --log orders --cluster 127.0.0.1:7101
   tidelog acl revoke intern --cluster 127.0.0.1:7101
 
 With rights, exactly these grants end. Without, the client itself is revoked: it loses all rights, and every certificate with its \
@@ -44,7 +44,8 @@ pub(crate) const QUOTA_EXAMPLES: &str = "Examples:
   tidelog quota set '*' --keys 1000 --leases none --cluster 127.0.0.1:7101
   tidelog quota list --cluster 127.0.0.1:7101
 
-A limit of '*' holds for each client that has none of its own. The value none removes a limit. A lower limit deletes nothing.";
+A limit of '*' holds for each client that has none of its own. The value none removes a limit. A lower limit deletes nothing. \
+Without a limit, a client gets a fair share.";
 
 /// The time between two calls of the nodes that are to confirm a change.
 const ASK_EVERY: Duration = Duration::from_millis(50);
@@ -118,8 +119,17 @@ pub(crate) struct RightsArgs {
     /// The rights, separated by commas
     #[arg(value_name = "RIGHTS", value_delimiter = ',')]
     rights: Vec<Verb>,
+    /// For the log with this name
+    #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "logs")]
+    log: Option<tidelog_types::LogName>,
+    /// For this key. Lists and watches need --keys
+    #[arg(long, value_name = "KEY", requires = "rights", conflicts_with = "keys")]
+    key: Option<String>,
+    /// For the resource or the group of tasks with this name
+    #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "resources")]
+    resource: Option<String>,
     /// For the logs whose names begin with this
-    #[arg(long, visible_alias = "log", value_name = "PREFIX", requires = "rights")]
+    #[arg(long, value_name = "PREFIX", requires = "rights")]
     logs: Option<String>,
     /// For the keys that begin with this
     #[arg(long, value_name = "PREFIX", requires = "rights")]
@@ -130,14 +140,21 @@ pub(crate) struct RightsArgs {
 }
 
 impl RightsArgs {
-    /// Pairs each right with each prefix that it applies to. Every right and every prefix must be used.
+    /// Pairs each right with each name or prefix that it applies to. All of them must be used.
     fn grants(&self) -> Result<Vec<Grant>, Failure> {
         let misfit = || {
-            Failure::usage("the rights and the prefixes do not fit each other")
-                .advise("give --logs with read, append or own; --keys or --resources with read or write; none with observe or admin")
+            Failure::usage("the rights and the names do not fit each other")
+                .advise("give --log or --logs with read, append or own; --key, --keys, --resource or --resources with read or write; none with observe or admin")
         };
-        let prefixes = [&self.logs, &self.keys, &self.resources, &Some(String::new())];
-        let (mut grants, mut unused) = (Vec::new(), prefixes.map(Option::is_some));
+        let log = self.log.as_ref().map(ToString::to_string);
+        let flags = [
+            (&log, &self.logs),
+            (&self.key, &self.keys),
+            (&self.resource, &self.resources),
+            (&None, &Some(String::new())),
+        ];
+        let names = flags.map(|(exact, prefix)| Some((exact.as_ref().or(prefix.as_ref())?, exact.is_some())));
+        let (mut grants, mut unused) = (Vec::new(), names.map(|name| name.is_some()));
         for verb in &self.rights {
             let rights: &[(usize, Right)] = match verb {
                 Verb::Read => &[(0, Right::ReadLogs), (1, Right::ReadKeys), (2, Right::ReadResources)],
@@ -150,7 +167,11 @@ impl RightsArgs {
             let before = grants.len();
             for &(flag, right) in rights {
                 unused[flag] = false;
-                grants.extend(prefixes[flag].clone().map(|prefix| Grant { right, prefix }));
+                grants.extend(names[flag].map(|(name, is_exact)| Grant {
+                    right,
+                    name: name.clone(),
+                    is_exact,
+                }));
             }
             if grants.len() == before {
                 return Err(misfit());
@@ -220,8 +241,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
             let overlaps = |kept: &&Grant| {
                 let mut same = grants.iter().filter(|it| it.right == kept.right);
                 kept.right == Right::Admin
-                    || same
-                        .any(|it| it.prefix.starts_with(&kept.prefix) || kept.prefix.starts_with(&it.prefix))
+                    || same.any(|it| kept.covers(it.name.as_bytes()) || it.covers(kept.name.as_bytes()))
             };
             for kept in held.iter().filter(|it| !grants.contains(it)).filter(overlaps) {
                 logging::say(&format!("warning: client {name} keeps {kept}"));
@@ -234,7 +254,10 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
         AclCommand::Reinstate(args) => args.apply("may connect", AccountChange::Reinstate),
         AclCommand::List(args) => {
             args.list("with rights or a revocation", |Account { name, revoked, grants, .. }| {
-                let json = json!({ "name": name, "revoked": revoked, "grants": grants });
+                let each = grants.iter().map(
+                    |it| json!({ "right": it.right, (if it.is_exact { "name" } else { "prefix" }): it.name }),
+                );
+                let json = json!({ "name": name, "revoked": revoked, "grants": Vec::from_iter(each) });
                 (json, if *revoked { "revoked".into() } else { listed(grants) })
             })
         }

@@ -4,7 +4,6 @@
 //! to it under open-loop load. The leader gets SIGKILL half-way. The verdict compares the clients' own list ([`ledger`]) with
 //! the answers of each node from its own log, and with the files after the nodes have stopped.
 
-mod certificates;
 mod check;
 mod drive;
 mod ledger;
@@ -147,7 +146,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let shape =
         own_nodes::shape("demo", addresses.clone(), args.shards, args.nodes).map_err(Failure::failed)?;
     let mut cluster = LocalCluster::prepare(&dir, Shape { profiles, ..shape }).map_err(Failure::failed)?;
-    let tls = args.tls.then(|| certificates::create(&cluster)).transpose()?;
+    let tls = args.tls.then(|| super::certificates::create(&cluster)).transpose()?;
     cluster.start_stopped().map_err(Failure::failed)?;
     let config = Config::load(cluster.config_path(1))?;
     let options = ClientOptions::new(addresses).timeout(writers::TIMEOUT);

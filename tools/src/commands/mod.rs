@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod append;
 pub(crate) mod backup;
 pub(crate) mod bench;
+mod certificates;
 pub(crate) mod cluster;
 pub(crate) mod config;
 pub(crate) mod cursor;

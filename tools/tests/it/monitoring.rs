@@ -40,8 +40,8 @@ fn a_node_is_seen_through_its_admin_port_and_the_commands() {
     assert!(get(&ready, "/livez").starts_with("HTTP/1.1 200"));
 
     scrape_with("tidelog_symptom", "\"cursor_behind\"} 1.0");
-    let health = cluster.command(&["cluster", "health", "--wait", "0s"]);
-    assert!(health.code == 1 && health.stdout.contains("on node 1, the cursor reader holds"), "{health:?}");
+    let health = cluster.command(&["cluster", "health", "--wait", "60s"]);
+    assert!(health.code == 0 && health.stdout.contains("on node 1, the cursor reader holds"), "{health:?}");
     assert_eq!(cluster.done(&["node", "list"])[0]["leads"], 102);
     assert_eq!(cluster.done(&["top", "--count", "1"])[0]["logs"].as_array().map(Vec::len), Some(2));
 

@@ -2,7 +2,7 @@
 
 use crate::command::{PROGRAM, ProgramOutput, run};
 use crate::node::{self, ProcessExt, free_address};
-use std::io::Read;
+use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
@@ -53,8 +53,17 @@ fn rights_are_granted_enforced_audited_and_revoked() {
     let mut node = node::spawn(serve);
     let admin_port = node.wait_ready()["admin"].as_str().unwrap().to_owned();
 
-    expect(&by("shop", "read"), 1, "lacks the right read --logs");
+    expect(&by("shop", "read"), 1, "lacks the right read --log ");
     expect(&by("admin", "acl grant shop append --keys k"), 2, "do not fit");
+    expect(&by("admin", "acl grant shop read --log def --wait 60s"), 0, "has read --log \"def\"");
+    expect(&by("shop", "read"), 1, "lacks the right");
+    for page in ["logs", "clients"] {
+        let (mut plain, mut answer) = (std::net::TcpStream::connect(&admin_port).unwrap(), String::new());
+        plain.write_all(format!("GET /metrics/{page} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();
+        plain.read_to_string(&mut answer).unwrap();
+        assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
+        node.wait_logged(&[&format!("the admin port: /metrics/{page}")]);
+    }
     expect(&by("admin", "acl grant shop read,append --logs def --wait 60s"), 0, "confirmed by 1 node");
     assert_eq!(by("shop", "append").code, 0);
     expect(&by("shop", "read"), 0, "record");

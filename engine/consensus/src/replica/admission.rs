@@ -278,6 +278,7 @@ impl Replica {
             now,
             self.log.high_water(),
             self.log.newest_state().writer().is_some(),
+            self.environment.shares_sessions.then_some(key),
         )?;
         let expiry_ms = room.expiry_ms(self.config.session_expiry);
         Ok(Decision::Enter(Control::Session { key, expiry_ms, terms, evicts: room.evicts }))

@@ -21,4 +21,6 @@ pub struct Environment {
     /// Whether the partition feeds a state machine, but not on this node. That state may need every entry which this log
     /// keeps, so no base leaves one out.
     pub is_plain: bool,
+    /// Whether the client that opens a session must leave half of the table to others. Set it before such a proposal.
+    pub shares_sessions: bool,
 }

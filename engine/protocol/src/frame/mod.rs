@@ -40,7 +40,7 @@ pub use hello::{
 pub use reader::Reader;
 pub use request::{
     ClientCall, decode_request, encode_request, is_waitable_read, request_head, request_meta,
-    request_payload, requests_in, waits_long,
+    request_payload, requests_in,
 };
 
 /// The reason why bytes are not a frame, or why a frame does not hold what its kind requires.

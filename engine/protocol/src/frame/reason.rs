@@ -30,7 +30,7 @@ macro_rules! reasons {
 }
 
 reasons! {
-    BusyReason { Load = 0, DiskFull = 1, Transferring = 2, NotGranted = 3, }
+    BusyReason { Load = 0, DiskFull = 1, Transferring = 2, NotGranted = 3, Waits = 4, Audit = 5, }
     UnavailableReason {
         Other = 0, NotBootstrapped = 1, Opening = 2, Stopped = 3, Unreadable = 4, NoSnapshot = 5, Late = 6,
     }

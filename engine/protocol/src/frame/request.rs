@@ -209,7 +209,7 @@ const fn level_code(level: Level) -> u64 {
     }
 }
 
-/// Returns the header's code for the event that a read waits for. Reads that wait for long are counted separately.
+/// Returns the header's code for the event that a read waits for.
 const fn until_code(until: Until) -> u64 {
     match until {
         Until::Fresh => 0,
@@ -217,11 +217,6 @@ const fn until_code(until: Until) -> u64 {
         Until::Applied => 2,
         Until::Answered => 3,
     }
-}
-
-/// Whether the header of a *Read* frame says that the read waits for more than the freshness of the log.
-pub fn waits_long(header: &FrameHeader) -> bool {
-    header.kind == FrameKind::Read && header.fields[4] >> 40 & 0xff != 0
 }
 
 /// The number of requests that a client's frame counts as. Each append of a run is one.
@@ -380,7 +375,8 @@ fn decode_other(header: &FrameHeader, payload: Bytes) -> Result<ClientCall, Wire
             let wrong = WireError::Field("question");
             let head = payload.get(..WAIT_POLICY_BYTES).ok_or(wrong)?;
             let (level, wait_policy, era) = decode_wait_policy(a, head)?;
-            let query = payload.slice(WAIT_POLICY_BYTES..);
+            // A watch must not keep a whole receive buffer alive.
+            let query = Bytes::copy_from_slice(&payload.slice(WAIT_POLICY_BYTES..));
             if u64::from(tidelog_types::checksum(&query)) != c || era.0 != 0 {
                 return Err(WireError::Field("question"));
             }

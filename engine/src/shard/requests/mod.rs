@@ -64,7 +64,9 @@ impl Shard {
         };
         let mut refused = None;
         let refuse = |origin, error| refused = Some((origin, error));
-        let own = siblings.route(&self.options, self.clock.now, (origin, request), address, refuse);
+        let transport = &mut *self.network.transport;
+        let own =
+            siblings.route(&self.options, self.clock.now, transport, (origin, request), address, refuse);
         refused.into_iter().for_each(|(origin, error)| self.network.answer(origin, Err(error)));
         own
     }

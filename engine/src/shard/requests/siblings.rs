@@ -3,7 +3,8 @@
 //! A client may ask any shard. A request for another shard's partition is forwarded to that shard's inbox, subject to
 //! its bound, and the answer comes back through a queue. A client that appends is first redirected to the right shard,
 //! so that it goes there from then on. If it comes back, its appends are forwarded, because it may not be able to reach
-//! that address. Reads that may wait can take only a part of the slots; further ones are redirected too. A request that
+//! that address. Reads that may wait can take only a part of the slots, and a client only its share; further requests are
+//! redirected too. A request that
 //! concerns the whole node is answered by shard 0, which asks all others.
 
 use crate::mailbox::answer::Answers;
@@ -11,7 +12,7 @@ use crate::mailbox::origin::Origin;
 use crate::mailbox::shared_view::SharedView;
 use crate::model::options::Options;
 use crate::model::router;
-use crate::model::transport::QueueLevel;
+use crate::model::transport::{QueueLevel, Transport, Work};
 use crate::request::{Read, Request, RequestError, Response, Write};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,8 +59,33 @@ pub(in crate::shard) struct Siblings {
     gathering: BTreeMap<u64, NodeRequest>,
     /// Shards that have queued requests and were not woken yet.
     unrung: BTreeSet<ShardId>,
-    /// The time at which each client connection was first redirected for a partition.
-    told: BTreeMap<(u64, PartitionId), Monotonic>,
+    told: Redirects,
+}
+
+/// The time at which each client connection was first redirected for a partition.
+#[derive(Default)]
+struct Redirects(BTreeMap<(u64, PartitionId), Monotonic>);
+
+impl Redirects {
+    /// Whether a client is redirected to a partition's shard, instead of being served.
+    fn redirects(
+        &mut self,
+        now: Monotonic,
+        throttled: Duration,
+        connection: u64,
+        partition: PartitionId,
+    ) -> bool {
+        // Appends that were sent together must seem to arrive together, so a connection's time stands still while it waits.
+        let now = Monotonic(0).after(now.since(Monotonic(0).after(throttled)));
+        if self.0.len() >= TOLD_MAX {
+            self.0.clear();
+        }
+        let first = self.0.entry((connection, partition)).or_insert(now);
+        if now.since(*first) >= TELLS_AGAIN {
+            *first = now;
+        }
+        now.since(*first) < TELLS_FOR
+    }
 }
 
 enum ForwardedRequest {
@@ -94,7 +120,7 @@ impl Siblings {
             last: 0,
             gathering: BTreeMap::new(),
             unrung: BTreeSet::new(),
-            told: BTreeMap::new(),
+            told: Redirects::default(),
         }
     }
 
@@ -112,22 +138,10 @@ impl Siblings {
         self.last
     }
 
-    /// Whether a client is redirected to a partition's shard, instead of being served.
-    fn redirects(&mut self, now: Monotonic, connection: u64, partition: PartitionId) -> bool {
-        if self.told.len() >= TOLD_MAX {
-            self.told.clear();
-        }
-        let first = self.told.entry((connection, partition)).or_insert(now);
-        if now.since(*first) >= TELLS_AGAIN {
-            *first = now;
-        }
-        now.since(*first) < TELLS_FOR
-    }
-
     /// Forgets the redirects of a client connection that has ended.
     pub(in crate::shard) fn forget(&mut self, connection: u64) {
         let of = (connection, PartitionId(0))..=(connection, PartitionId(u64::MAX));
-        self.told.extract_if(of, |_, _| true).for_each(drop);
+        self.told.0.extract_if(of, |_, _| true).for_each(drop);
     }
 
     fn is_full(&self, more: usize) -> bool {
@@ -150,6 +164,7 @@ impl Siblings {
         &mut self,
         options: &Options,
         now: Monotonic,
+        transport: &mut dyn Transport,
         (origin, request): (Origin, Request),
         address: impl FnOnce(ShardId) -> Option<Address>,
         refuse: impl FnOnce(Origin, RequestError),
@@ -187,10 +202,23 @@ impl Siblings {
             )
         );
         let is_waitable_read = matches!(&request, Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) if !wait_policy.time.is_zero());
+        // All shards together must not fill the places of the one at which the reads wait.
+        let places = if is_waitable_read {
+            options.shards as usize
+        } else {
+            request.as_run().map_or(1, |run| run.len())
+        };
         if let (Origin::Client(client), Some(address), Some(partition)) =
             (&origin, address(to), request.partition())
-            && (appends && self.redirects(now, client.connection, partition)
-                || is_waitable_read && self.patient >= PATIENT_MAX)
+            && (appends
+                && self.told.redirects(
+                    now,
+                    transport.throttled_for(client.connection),
+                    client.connection,
+                    partition,
+                )
+                || is_waitable_read && self.patient >= PATIENT_MAX
+                || !transport.charge(*client, Work::Hop(places)))
         {
             let hint = Some(options.node);
             let error = RequestError::NotLeader { hint, address: Some(address.to_string()) };
@@ -243,5 +271,20 @@ impl Siblings {
         }
         let done = |_: &u64, gathering: &mut NodeRequest| gathering.missing == 0 || now >= gathering.until;
         self.gathering.extract_if(.., done).map(|(_, gathering)| gathering).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the third append of a client with a rate was forwarded, and overtook two that were redirected.
+    #[test]
+    fn appends_that_waited_for_their_account_are_all_redirected() {
+        let (mut told, ms) = (Redirects::default(), Duration::from_millis);
+        let mut redirects =
+            |now, throttled| told.redirects(Monotonic(0).after(ms(now)), ms(throttled), 1, PartitionId(1));
+        assert!((0..100).all(|nth| redirects(101 * nth, 100 * nth)));
+        assert!(!redirects(10_300, 10_000), "a client that comes back is served");
     }
 }

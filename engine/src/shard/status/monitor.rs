@@ -30,8 +30,9 @@ const SKEW_MS_MAX: u64 = 1000;
 /// The time for which repaired damage stays a symptom.
 const DAMAGE_SHOWN: Duration = Duration::from_secs(600);
 const MOVE_STANDS_MAX: Duration = Duration::from_secs(10);
-/// The hours before its expiry from which a certificate is a symptom.
-const RENEW_HOURS: u64 = 14 * 24;
+/// A certificate is a symptom in the last tenth of its life, and for at most two weeks. Automatic issuers renew it earlier.
+const RENEW_PART: u64 = 10;
+const RENEW_MS_MAX: u64 = 14 * 24 * 3_600_000;
 
 /// The parts of the shard that are judged beside its report.
 pub(in crate::shard) struct SymptomInputs<'a> {
@@ -158,7 +159,14 @@ impl Monitor {
                 self.census.last.stuck.map(|(id, why)| format!("partition {id} is stuck: {why}")),
             ),
             (SymptomKind::CursorBehind, self.cursor(scene)),
-            (SymptomKind::CertificateExpires, expiring(&report, scene.steady)),
+            (SymptomKind::CertificateExpires, expiring(&report, scene.steady.wall().get())),
+            (
+                SymptomKind::AcceptsPlain,
+                report
+                    .traffic
+                    .accepts_plain
+                    .then(|| "security.accept_plain gives all rights to anybody without TLS".into()),
+            ),
             (SymptomKind::QuotaReached, self.quota(scene)),
         ];
         let own = own.into_iter().filter_map(|(kind, text)| Some(filled!(Symptom { kind, text: text? })));
@@ -335,10 +343,31 @@ fn wrong_clock(report: &ShardReport, steady: &SteadyClock) -> Option<String> {
     (lead_ms.unsigned_abs() > SKEW_MS_MAX).then(|| format!("the clock is {seconds:.1} s {side} {reference}"))
 }
 
-fn expiring(report: &ShardReport, steady: &SteadyClock) -> Option<String> {
-    match report.traffic.certificate_expiry_ms?.saturating_sub(steady.wall().get()).div_ceil(3_600_000) {
+fn expiring(report: &ShardReport, now_ms: u64) -> Option<String> {
+    let end = report.traffic.certificate_expiry_ms?;
+    let life = end.saturating_sub(report.traffic.certificate_start_ms);
+    match end.saturating_sub(now_ms) {
         0 => Some("the certificate has expired, so new connections fail: issue a new one".into()),
-        hours @ 1..=RENEW_HOURS => Some(format!("the certificate expires within {hours} h: issue a new one")),
-        _ => None,
+        left => (left <= (life / RENEW_PART).min(RENEW_MS_MAX)).then(|| {
+            format!("the certificate expires within {} h: issue a new one", left.div_ceil(3_600_000))
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_judged_by_the_share_of_its_life_that_is_left() {
+        const HOUR: u64 = 3_600_000;
+        for (life, last_calm) in [(72, 8), (365 * 24, 14 * 24 + 1)] {
+            let (mut report, end) = (ShardReport::default(), 500_000 * HOUR);
+            (report.traffic.certificate_start_ms, report.traffic.certificate_expiry_ms) =
+                (end - life * HOUR, Some(end));
+            let is_symptom = [life, last_calm, last_calm - 1, 0]
+                .map(|left| expiring(&report, end - left * HOUR).is_some());
+            assert_eq!(is_symptom, [false, false, true, true]);
+        }
     }
 }

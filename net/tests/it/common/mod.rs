@@ -524,7 +524,9 @@ impl Node {
                 }
                 TransportEvent::Cancelled { .. } | TransportEvent::ShardHeartbeat { .. } => {}
                 TransportEvent::ClientGone { connection } => {
-                    self.unanswered.retain(|c| c.connection != connection);
+                    for client in self.unanswered.extract_if(.., |c| c.connection == connection) {
+                        self.net.respond(client, Err(RequestError::Unknown));
+                    }
                     self.gone += 1;
                 }
             }

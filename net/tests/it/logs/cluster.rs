@@ -13,7 +13,7 @@ use tidelog_metadata::{
 };
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error};
-use tidelog_net::internal::Security;
+use tidelog_net::internal::{Limits, Security};
 use tidelog_protocol::{Description, Level, Operation, PartitionStatus, Reply, Request, Write};
 use tidelog_sim::World;
 use tidelog_testing::internal::{BareClient, SimNodes, SimProcess, net_options};
@@ -31,6 +31,7 @@ pub(crate) struct Cluster {
     /// The settings and the seeds of the next starts.
     pub(crate) security: BTreeMap<u64, Security>,
     pub(crate) seeds: Vec<tidelog_types::Address>,
+    pub(crate) limits: Option<Limits>,
     clients: BTreeMap<u64, BareClient>,
     /// The machine of the client that makes the requests.
     client: u64,
@@ -51,8 +52,18 @@ impl Cluster {
     ) -> Cluster {
         let (world, (wiped, seeds, clients)) = (World::new(seed), Default::default());
         let nodes = SimNodes::new(&world);
-        let mut cluster =
-            Cluster { world, size, nodes, wiped, security, seeds, clients, client: CLIENT, last_log: 0 };
+        let mut cluster = Cluster {
+            world,
+            size,
+            nodes,
+            wiped,
+            security,
+            seeds,
+            limits: None,
+            clients,
+            client: CLIENT,
+            last_log: 0,
+        };
         cluster.connect(tls);
         (1..=size).for_each(|node| cluster.boot(node));
         cluster.append(PartitionId(0), "first").unwrap();
@@ -102,6 +113,7 @@ impl Cluster {
         config.cluster.replication = config.cluster.nodes.len();
         let options = Options { shards: 1, joins: self.wiped.contains(&node), ..Options::from(&config) };
         let mut net = net_options(&options);
+        net.limits = self.limits.clone().unwrap_or(net.limits);
         (net.security, net.seeds) =
             (self.security.get(&node).cloned().unwrap_or_default(), self.seeds.clone());
         self.nodes
@@ -133,7 +145,7 @@ impl Cluster {
     pub(crate) fn run_until(&mut self, limit_ns: u64, mut met: impl FnMut(&Cluster) -> bool) -> bool {
         let end = self.world.now() + limit_ns;
         while !met(self) {
-            if !self.nodes.step(end, &mut |id| self.clients.get_mut(&id).unwrap().turn(Wait::No)).unwrap() {
+            if !self.nodes.step(end, &mut |id| self.clients.get_mut(&id)?.turn(Wait::No)).unwrap() {
                 return false;
             }
         }

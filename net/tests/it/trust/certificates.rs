@@ -48,7 +48,8 @@ fn both_ends_name_the_fault_of_a_certificate() {
 fn a_node_does_not_start_with_files_that_cannot_work() {
     let pki = Pki::new();
     let (files, load) = (pki.issue(&node(1), ALWAYS), |files| Credentials::load_node(files, NodeId(1)));
-    assert_eq!(load(files.clone()).unwrap().expiry().unwrap().get(), ALWAYS.end.as_secs() * 1000);
+    let valid = load(files.clone()).unwrap().validity().unwrap();
+    assert_eq!(Duration::from_millis(valid.start.get())..Duration::from_millis(valid.end.get()), ALWAYS);
     fails_with(load(pki.issue(&node(2), ALWAYS)), "names node 2, and this is node 1");
     fails_with(load(pki.issue(&node(1), years(1)..years(2))), "has expired");
     fails_with(load(Files { key: pki.issue(&node(1), ALWAYS).key, ..files.clone() }), "not the key of");
@@ -80,11 +81,11 @@ fn new_files_are_taken_and_prove_the_same_directory() {
     let (own, peer) = (Credentials::load_node(files.clone(), NodeId(1)).unwrap(), new.credentials(&node(2)));
     let [key, _] = [&own, &peer].map(|it| it.open_directory(&new.new_dir()).unwrap());
     assert!(shake(&own, &peer)[1].is_err());
-    let before = own.expiry();
+    let before = own.validity();
     for (from, to) in [(next.key, files.key), (next.certificate, files.certificate), (next.ca, files.ca)] {
         std::fs::rename(from, to).unwrap();
     }
-    crate::waiting::wait_for("the reload", || (own.expiry() != before).then_some(()));
+    crate::waiting::wait_for("the reload", || (own.validity() != before).then_some(()));
     let [_, accepted] = shake(&own, &peer);
     assert_eq!(accepted.unwrap().proven().unwrap().key, Some(key));
 }
@@ -129,4 +130,20 @@ fn a_node_with_a_wrong_certificate_gets_no_channel_and_leaves_nothing_behind() {
         assert_eq!([1, 2, 3].map(|node| cluster.nodes[&node].up.clone()), [vec![2], vec![1], vec![]]);
         cluster.until(60 * SECOND, |c| [1, 2, 3].map(|node| c.nodes[&node].net.connections()) == [1, 1, 0]);
     }
+}
+
+#[test]
+fn a_handshake_has_few_certificates_and_few_bytes() {
+    let pki = Pki::new();
+    let good = pki.credentials(&node(1));
+    let with_chain = |count: usize| {
+        let files = pki.issue(&client("shop"), ALWAYS);
+        let [own, ca] = [&files.certificate, &files.ca].map(|path| std::fs::read_to_string(path).unwrap());
+        std::fs::write(&files.certificate, own + &ca.repeat(count)).unwrap();
+        let [_, accepted] = shake(&Credentials::load(files).unwrap(), &good);
+        accepted
+    };
+    with_chain(4).unwrap();
+    fails_with(with_chain(5), "comes with 5 further certificates");
+    fails_with(with_chain(100), "handshake has more than");
 }

@@ -1,6 +1,7 @@
 //! Real TLS between whole nodes and clients in a simulated world: certificates, members, rights and quotas.
 
 mod certificates;
+mod floods;
 mod members;
 mod quotas;
 mod rights;
@@ -104,7 +105,7 @@ impl Cluster {
 }
 
 fn grants(rights: &[Right], prefix: &str) -> Vec<Grant> {
-    rights.iter().map(|&right| Grant { right, prefix: prefix.into() }).collect()
+    rights.iter().map(|&right| Grant::prefix(right, prefix)).collect()
 }
 
 fn is_denied<T>(result: &Result<T, Error>) -> bool {

@@ -8,11 +8,11 @@ use tidelog_net::Target;
 use tidelog_protocol::{Export, Level, Operation, Read, Request, Write};
 use tidelog_types::*;
 
-const BY_PREFIX: [Right; 7] =
+pub(super) const BY_PREFIX: [Right; 7] =
     [ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, ReadResources, WriteResources];
 
 /// Requests about names that begin with `def`, each with the rights below `admin` that allow it.
-fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
+pub(super) fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
     use ClientRequest as R;
     const CORE: PartitionId = PartitionId::CORE;
     let (one, name, at) = (NodeId(1), || "def".to_owned(), At::from(Offset(0)));
@@ -21,6 +21,8 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
     let cursor = "c".parse().unwrap();
     let fenced =
         filled!(AppendOptions { fence: Some(Fence { resource: ResourceId::own(1), token: u64::MAX }) });
+    let mut restoring = LogSettings::UNTIL_TRIMMED;
+    restoring.suspended = Suspended::Everything;
     vec![
         (&[ReadLogs], vec![R::read(P, .., Level::Local), R::query(P, "?", Level::Local)]),
         (
@@ -141,6 +143,11 @@ fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)> {
                 command(Command::NameOrphans { log, name: name(), first: 0, orphans: vec![] }),
                 command(Command::Bootstrap { log, spec: LogSpec::default(), nodes: vec![one] }),
                 command(Command::Tick),
+                command(Command::create_log(
+                    LogId(8),
+                    "def",
+                    LogSpec { settings: restoring, ..LogSpec::default() },
+                )),
                 R::new(Request::Write(Write::Command {
                     command: Command::with_author(&put("def", 0).encode(), PrincipalId(7)).into(),
                 })),
@@ -271,4 +278,46 @@ fn the_core_checks_the_right_to_a_log_that_the_node_did_not_know() {
         PrincipalId::of("shop"),
     );
     assert!(matches!(core.apply(Position::ZERO, &delete), Outcome::Denied(_)));
+}
+
+#[test]
+fn a_grant_for_one_name_opens_no_longer_one() {
+    let pki = Pki::new();
+    let mut cluster = pki.cluster(1);
+    let [own, other] = ["tenant1", "tenant10"].map(|name| cluster.create(name).1);
+    cluster.change("one", AccountChange::Grant(BY_PREFIX.map(|right| Grant::exact(right, "tenant1")).into()));
+    cluster.connect(Some(pki.credentials(&client("one"))));
+    let query = |it: Query| ClientRequest::query(PartitionId::CORE, it.encode(), Level::Local);
+    for (name, partition) in [("tenant1", own), ("tenant10", other)] {
+        for request in [
+            ClientRequest::read(partition, .., Level::Local),
+            ClientRequest::command(&put(name, 0)),
+            ClientRequest::command(&hold(name)),
+            query(Query::Get(name.into())),
+            query(Query::Resource(format!("{name}#3"))),
+        ] {
+            let result = cluster.ask(request);
+            assert_eq!(
+                (result.is_ok(), is_denied(&result)),
+                (partition == own, partition != own),
+                "{result:?}"
+            );
+        }
+        fails_with(cluster.ask(query(Query::List { prefix: name.into(), behind: None })), "read --keys");
+        fails_with(cluster.ask(query(Query::Changes { prefix: name.into(), from: 1 })), "read --keys");
+    }
+}
+
+#[test]
+fn a_lease_is_not_renewed_without_its_right() {
+    let pki = Pki::new();
+    let mut cluster = pki.cluster(1);
+    cluster.change("shop", AccountChange::Grant(grants(&[WriteResources], "pay/")));
+    cluster.enrol(&pki, "shop", &[WriteResources], "shop/");
+    let leases = ["shop/leader", "pay/leader"].map(|name| match cluster.command(&hold(name)) {
+        Ok(Outcome::Granted { lease, .. }) => lease,
+        other => panic!("{other:?}"),
+    });
+    cluster.change("shop", AccountChange::Withdraw(grants(&[WriteResources], "pay/")));
+    assert_eq!(cluster.command(&Command::Keep(leases.into())), Ok(Outcome::Lost(vec![leases[1]])));
 }

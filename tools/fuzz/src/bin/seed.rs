@@ -155,7 +155,7 @@ fn main() {
     let limits = [Quota::Keys, Quota::Leases, Quota::Logs, Quota::Partitions].map(|quota| (quota, Some(1)));
     let authored = [
         (64, Command::Grant { resource: name(), holder: holder(), time_ms }),
-        (0, account(AccountChange::Grant(vec![Grant { right: Right::OwnLogs, prefix: "w".into() }]))),
+        (0, account(AccountChange::Grant(vec![Grant::prefix(Right::OwnLogs, "w")]))),
         (0, account(AccountChange::Limit(limits.into()))),
         (64, put(1)),
         (128, Command::Revoke(1)),

@@ -3,13 +3,13 @@
 //! The tour gives the commands that an operator would give, and shows them with their answers. A tail follows each
 //! partition all the time. In the end, the clients' own list is compared with the tails and with every replica.
 
-use super::certificates;
 use super::check::DemoLog;
 use super::drive::{Load, read_back};
 use super::ledger::{Findings, number_of};
 use super::report::{Outcome, ReplicaCopy};
 use super::writers::Writers;
 use super::{Args, ProgressPrinter};
+use crate::commands::certificates;
 use crate::failure::Failure;
 use crate::own_nodes::free_addresses;
 use std::process::Command;

@@ -8,7 +8,7 @@ use super::session::Session;
 use super::{SESSIONS_MAX, Sessions};
 use crate::proposal::Refused;
 use core::time::Duration;
-use tidelog_types::{Index, KeyKind, ReplicatedMs, SessionId};
+use tidelog_types::{Index, KeyKind, PrincipalId, ReplicatedMs, SessionId, SessionKey};
 
 /// The shortest idle time-out that a session gets because the table is filling up.
 const SCARCE_LIFE: Duration = Duration::from_secs(60);
@@ -24,6 +24,8 @@ pub(crate) struct SessionSlot {
 
 impl SessionSlot {
     /// Finds the place of a session that is opened at time `at`. `has_writer` says whether the log was taken over.
+    /// With the session's key in `shares`, the table counts as full if the key's client has half of it. Only its own sessions
+    /// are evicted then.
     ///
     /// # Errors
     /// If the table is full, and no session can be evicted now.
@@ -32,8 +34,9 @@ impl SessionSlot {
         at: ReplicatedMs,
         high_water: Index,
         has_writer: bool,
+        shares: Option<SessionKey>,
     ) -> Result<SessionSlot, Refused> {
-        if table.len() <= SESSIONS_MAX / 2 {
+        if table.len() < SESSIONS_MAX / 2 {
             return Ok(SessionSlot::default());
         }
         let (mut named, mut unstated, mut random, mut retired) = (0, 0usize, 0, table.keys.evicted(at));
@@ -49,7 +52,9 @@ impl SessionSlot {
         }
         let spare_keys = EVICTED_KEYS_MAX.saturating_sub(retired);
         let pinned = named + unstated.saturating_sub(spare_keys);
-        if named + unstated + random < SESSIONS_MAX {
+        let has_half = |key: &SessionKey| table.of_same_owner(*key, at) >= SESSIONS_MAX / 2;
+        let owner = shares.filter(has_half).map(PrincipalId::of_session);
+        if owner.is_none() && named + unstated + random < SESSIONS_MAX {
             return Ok(SessionSlot { evicts: None, pinned });
         }
         // A writer whose first session has expired goes on in an ordinary one. Nobody else can append.
@@ -60,7 +65,9 @@ impl SessionSlot {
             KeyKind::Unstated => spare_keys > 0,
             KeyKind::Random => true,
         };
-        let open = || table.sessions.iter().filter(|(_, it)| it.take_over.is_none() && it.is_open(at));
+        let is_own = |it: &Session| owner.is_none() || it.key.map(PrincipalId::of_session) == owner;
+        let open =
+            || table.sessions.iter().filter(|(_, it)| it.take_over.is_none() && it.is_open(at) && is_own(it));
         let last_uses = open()
             .filter(|(_, it)| may_go(it))
             .map(|(id, it)| (it.last_request().unwrap_or(Index(id.0)), *id));
