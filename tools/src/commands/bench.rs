@@ -1,6 +1,7 @@
 //! `tidelog bench`: measurements.
 
 mod compare;
+mod isolation;
 mod merge;
 pub(crate) mod node;
 mod place;
@@ -30,6 +31,9 @@ pub(crate) enum Command {
     /// Count the bytes read and written, the memory and the start of a WAL that keeps much data
     #[command(after_help = storage::EXAMPLES)]
     Storage(storage::Args),
+    /// Measure the latency of a modest client beside the floods of a hostile one
+    #[command(after_help = isolation::EXAMPLES)]
+    Isolation(isolation::Args),
     /// Compare two result files, or let two configurations or programs take turns
     #[command(after_help = compare::EXAMPLES)]
     Compare(compare::Args),
@@ -46,6 +50,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Workload(workload) => workload.run(),
         Command::Suite(args) => suite::run(&args),
         Command::Storage(args) => storage::run(args),
+        Command::Isolation(args) => isolation::run(&args),
         Command::Compare(args) => compare::run(args),
         Command::Merge(args) => merge::run(&args),
         Command::Report(args) => report::run(args),

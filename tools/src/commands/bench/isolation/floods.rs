@@ -1,0 +1,165 @@
+//! The floods of `tidelog bench isolation`.
+
+use super::{NODES, Tenant};
+use crate::failure::Failure;
+use std::collections::VecDeque;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tidelog::internal::request::{Operation, Read, Request, Until, Write};
+use tidelog::{Authority, Batch, Error, Level};
+use tidelog_metadata::{Command, LogSpec, Query};
+use tidelog_net::{Client, ClientRequest, Target};
+use tidelog_types::{LogId, NodeId, Offset, PartitionId, SessionKey};
+
+/// The name of the hostile client, of its log, and the prefix of its rights.
+pub(super) const NAME: &str = "hostile";
+const CONNECTIONS: u32 = 4;
+const WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub(super) enum Flood {
+    /// Appends of 128 bytes
+    Appends,
+    /// Appends of 1 MiB
+    LargeAppends,
+    /// Reads of 1 MiB
+    Reads,
+    /// Such reads, of the kind that may wait
+    Tails,
+    /// Trims that change nothing
+    Trims,
+    /// New sessions
+    Sessions,
+    /// Changes of keys
+    Puts,
+    /// Watches that wait, between changes of other keys
+    Watches,
+    /// Watches from the oldest version on
+    OldWatches,
+    /// Grants of leases
+    Leases,
+    /// Requests for the status
+    Status,
+    /// Requests without their right
+    Denied,
+    /// TLS handshakes of a stranger
+    Handshakes,
+    /// Logs that are created and deleted
+    Logs,
+}
+
+impl Flood {
+    /// Writes the records or the history that the flood reads.
+    pub(super) fn prepare(self, tenant: &Tenant) -> Result<(), Error> {
+        let (writes, count) = match self {
+            Flood::Reads | Flood::Tails => (Flood::LargeAppends, 4 * NODES),
+            Flood::OldWatches => (Flood::Puts, 16_000),
+            _ => return Ok(()),
+        };
+        let record = writes.record();
+        let pending =
+            Vec::from_iter((0..count).map(|n| tenant.client.request(writes.request(tenant, n, &record))));
+        pending.into_iter().try_for_each(|it| it.wait().map(drop))
+    }
+
+    fn record(self) -> Batch {
+        vec![7; if self == Flood::LargeAppends { 1 << 20 } else { 128 }].into()
+    }
+
+    fn in_flight(self) -> usize {
+        match self {
+            Flood::LargeAppends | Flood::Logs => 48,
+            Flood::Reads | Flood::Tails | Flood::Status | Flood::Handshakes => 256,
+            _ => 8192,
+        }
+    }
+
+    fn request(self, tenant: &Tenant, n: u64, record: &Batch) -> ClientRequest {
+        let (partition, name) =
+            (tenant.log.partition((n % NODES) as u32).id(), format!("{NAME}-{}", n % 10_000));
+        let watch = |from| {
+            let query = Query::Changes { prefix: format!("{NAME}/").into(), from };
+            ClientRequest::query(PartitionId::CORE, query.encode(), Level::Local).wait_for_answer(WAIT)
+        };
+        let command = |command| ClientRequest::command(&command);
+        let request = match self {
+            Flood::Appends | Flood::LargeAppends => ClientRequest::append(partition, record.clone()),
+            Flood::Reads | Flood::Tails => {
+                let mut read = ClientRequest::read(partition, .., Level::Local);
+                if let (Flood::Tails, Request::Read(Read::Records { wait_policy, .. })) =
+                    (self, &mut read.request)
+                {
+                    (wait_policy.time, wait_policy.until) = (WAIT, Until::FirstRecord);
+                }
+                read
+            }
+            Flood::Trims => {
+                let operation = Operation::Trim { before: Offset::ZERO.into(), by: Authority::None };
+                ClientRequest::new(Request::Write(Write::Operate { partition, operation }))
+            }
+            Flood::Sessions => ClientRequest::open_session(partition, SessionKey(n.into())),
+            Flood::Watches if !n.is_multiple_of(16) => watch(1 << 40),
+            Flood::Puts | Flood::Watches => {
+                command(Command::Put { key: name.into(), value: vec![7; 64], expected: None, lease: 0 })
+            }
+            Flood::OldWatches => watch(1),
+            Flood::Leases => command(Command::Grant { resource: name, holder: NAME.into(), time_ms: 1000 }),
+            Flood::Status => ClientRequest::status(Target::Node(NodeId(1 + n % NODES))),
+            Flood::Denied | Flood::Handshakes => ClientRequest::append(PartitionId(0), record.clone()),
+            Flood::Logs if n.is_multiple_of(2) => {
+                command(Command::create_log(LogId((n + 1000).into()), &name, LogSpec::default()))
+            }
+            Flood::Logs => command(Command::DeleteLog { log: LogId((n + 799).into()), force: false }),
+        };
+        request.on_lane((n / NODES) as u32 % CONNECTIONS)
+    }
+
+    /// Floods until `stop` is set, and returns the number of answers until then.
+    pub(super) fn run(self, tenant: &Tenant, stop: &AtomicBool) -> Result<u64, Failure> {
+        if self == Flood::Handshakes {
+            return self.storm(tenant, stop).map_err(Failure::failed);
+        }
+        let client = Client::connect(tenant.options.clone().connections_per_node(CONNECTIONS))
+            .map_err(Failure::failed)?;
+        let (mut queue, record, mut done) = (client.raw_queue(), self.record(), Vec::new());
+        let (mut sent, mut answered) = (0, 0);
+        while !stop.load(Ordering::Relaxed) {
+            while queue.in_flight() < self.in_flight() {
+                queue.request(sent, self.request(tenant, sent, &record)).map_err(Failure::failed)?;
+                sent += 1;
+            }
+            queue.wait(Some(Duration::from_millis(50)), &mut done);
+            for outcome in done.drain(..).map(|it| it.outcome) {
+                match outcome {
+                    // A flood that is refused would measure nothing.
+                    Err(error) if !matches!(self, Flood::Denied | Flood::Sessions) => {
+                        return Err(Failure::failed(format!("the flood {self:?} has failed: {error}")));
+                    }
+                    _ => answered += 1,
+                }
+            }
+        }
+        drop(queue);
+        client.close();
+        Ok(answered)
+    }
+
+    /// Sends copies of one ClientHello, which costs the stranger no cryptography.
+    fn storm(self, Tenant { options, .. }: &Tenant, stop: &AtomicBool) -> std::io::Result<u64> {
+        let hello = options.tls.as_ref().expect("the nodes use TLS").dialled().encode(&[]);
+        let (mut open, mut answered) = (VecDeque::new(), 0);
+        for address in options.addresses.iter().cycle().take_while(|_| !stop.load(Ordering::Relaxed)) {
+            let mut stream = TcpStream::connect(address.to_string())?;
+            stream.set_read_timeout(Some(WAIT))?;
+            stream.write_all(&hello)?;
+            open.push_back(stream);
+            if open.len() >= self.in_flight() {
+                answered +=
+                    open.pop_front().and_then(|mut oldest| oldest.read(&mut [0]).ok()).unwrap_or(0) as u64;
+            }
+        }
+        Ok(answered)
+    }
+}
