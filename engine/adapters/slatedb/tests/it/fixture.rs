@@ -44,6 +44,15 @@ pub(crate) fn settings() -> Settings {
     }
 }
 
+/// SlateDB polls the manifest once at its start, on a timer of no length. That poll must not find a later writer.
+async fn after_first_poll(db: Db) -> Result<Db, slatedb::Error> {
+    // The first call starts the polling task. Timers fire in order, and the second call waits behind the poll.
+    db.refresh_manifest().await?;
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    tokio::task::yield_now().await;
+    db.refresh_manifest().await.map(|()| db)
+}
+
 impl Fixture {
     pub(crate) fn new() -> Fixture {
         let dir = TempDir::new().unwrap();
@@ -68,16 +77,13 @@ impl Fixture {
     }
 
     pub(crate) async fn open_with(&self, wal: TidelogWal) -> Result<Db, slatedb::Error> {
-        wal.db_builder(self.store.clone(), settings()).build().await
+        after_first_poll(wal.db_builder(self.store.clone(), settings()).build().await?).await
     }
 
     /// Opens the database with a wrapper around its WAL.
     pub(crate) async fn open_through(&self, init: impl WriterInit) -> Result<Db, slatedb::Error> {
-        Db::builder(PATH, self.store.clone())
-            .with_settings(settings())
-            .with_wal_writer(Box::new(init))
-            .build()
-            .await
+        let builder = Db::builder(PATH, self.store.clone()).with_settings(settings());
+        after_first_poll(builder.with_wal_writer(Box::new(init)).build().await?).await
     }
 
     /// Opens the database, and records the events of its WAL before SlateDB gets them.
