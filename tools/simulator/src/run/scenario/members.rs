@@ -406,13 +406,14 @@ fn the_status_names_the_way_out_of_a_move_and_of_a_replacement_that_wait() {
 /// Regression: replicas were replaced one after the other. The goal is 1,000 in 15 seconds; the checkers are too slow
 /// for so many.
 #[test]
-fn two_hundred_small_partitions_have_all_their_copies_again_within_three_seconds() {
+fn two_hundred_small_partitions_have_all_their_copies_again_within_two_seconds() {
     scenario_with(of_partitions(200), |s| {
         empty(s, 3);
-        let began = s.now();
+        // The time of the admission does not depend on the partitions. It may include an election of the core.
         s.admit(3, true).unwrap();
+        let began = s.now();
         wait_replaced(s, 3);
-        assert!(s.now() - began < secs(3), "{:?}", s.now() - began);
+        assert!(s.now() - began < secs(2), "{:?}", s.now() - began);
         assert!(s.partitions().into_iter().all(|partition| s.voters(partition) == [1, 2, 3]));
     });
 }

@@ -409,6 +409,10 @@ fn a_recovery_passes_the_era_of_a_move_that_its_survivor_has_missed() {
         adopt(s, 1, false);
         give_up_records(s);
         s.start(1);
+        // The new era ends the term of the old leader, and leaves the outcome of its commands unknown.
+        s.until(PATIENCE, "the new era reaches node 2", || {
+            s.replica(2, CORE).is_some_and(|it| it.generation().0 >= Generation::ERA)
+        });
         let moved = s.wait(s.client().core().put("a", "lost")).unwrap();
         assert!(s.generation(CORE) >= Generation::ERA);
         [1, 2].into_iter().for_each(|node| s.kill(node));

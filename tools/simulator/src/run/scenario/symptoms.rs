@@ -10,6 +10,10 @@ impl Scenario {
             self.status(node)
                 .symptoms
                 .into_iter()
+                // Simulated clients have no certificates, so nodes that have one must accept plain connections.
+                .filter(|it| {
+                    !(it.kind == SymptomKind::AcceptsPlain && self.run.borrow().profile.certificates)
+                })
                 .map(move |it| (node, it.kind, it.peer.map_or(0, NodeId::get)))
         };
         self.nodes().into_iter().flat_map(of).collect()
