@@ -274,6 +274,11 @@ impl FaultAtlas {
         out
     }
 
+    /// Returns the LSNs of the damaged batches of a WAL.
+    pub(crate) fn bad_batches(&self, shard: ShardOf) -> BTreeSet<u64> {
+        self.bad.get(&shard).cloned().unwrap_or_default()
+    }
+
     /// Whether any copy of an entry on a disk is damaged.
     pub(crate) fn has_bad_copy(
         &self,

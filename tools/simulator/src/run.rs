@@ -676,6 +676,7 @@ impl Run {
             for name in atlas.strike(world, checkers, random, (node, shard)) {
                 *self.dealt.entry(name).or_insert(0) += 1;
             }
+            checkers.note_damaged((node, shard), atlas.bad_batches((node, shard)));
         }
     }
 

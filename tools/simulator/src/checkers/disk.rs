@@ -87,6 +87,8 @@ pub(crate) struct DiskChecker {
     /// The partitions that were dropped since the last check.
     pub(crate) forgotten: Vec<u64>,
     pub(crate) sorted: SortedFiles,
+    /// The batches that the simulator has damaged.
+    pub(super) damaged: BTreeSet<u64>,
     /// The positions of released files that have not been checked yet.
     given_up: Vec<(u64, GivenUp)>,
     /// The number of completed openings.
@@ -204,11 +206,46 @@ impl DiskChecker {
 
     /// Checks that each live entry of a released segment is in a settled sorted file.
     fn released(&mut self, held: std::ops::Range<u64>) -> Verdict {
+        self.fall_back(&held)?;
         for (key, _) in self.live().filter(|(_, entry)| held.contains(&entry.batch)) {
             let is_kept = self.sorted.holding(key).any(SortedFile::is_settled);
             ensure(10, is_kept, || self.describe_loss(&format!("the segment at {:#x}", held.start), key))?;
         }
         self.places.retain(|place| !held.contains(&place.lsn));
+        Ok(())
+    }
+
+    /// Points each entry whose repair in `held` is damaged at its older copy, if that still exists. An opening does the same.
+    fn fall_back(&mut self, held: &std::ops::Range<u64>) -> Verdict {
+        for at in (0..self.written.len()).rev() {
+            let WrittenRecord { lsn, moved, record, .. } = &self.written[at];
+            if !(*moved && held.contains(lsn) && self.damaged.contains(lsn)) {
+                continue;
+            }
+            let is_older = |w: &&WrittenRecord| {
+                let count = if kind::is_lost(w.record.kind) {
+                    w.record.count
+                } else {
+                    u64::from(w.record.kind < kind::ENTRIES)
+                };
+                (w.record.partition, w.record.generation) == (record.partition, record.generation)
+                    && record.index.checked_sub(w.record.index).is_some_and(|nth| nth < count)
+                    && !held.contains(&w.lsn)
+                    && self.has_batch(w.lsn)
+            };
+            let is_sorted = self
+                .sorted
+                .holding((record.partition, record.index, record.hash))
+                .any(SortedFile::is_settled);
+            if !is_sorted
+                && let Some(older) = self.written[..at].iter().rfind(is_older)
+                && let Some(log) = self.logs.get_mut(&record.partition)
+                && log.entry(record.index).is_some_and(|entry| entry.batch == *lsn)
+            {
+                log.relocate(self.node, record, older.lsn)?;
+                self.written.remove(at);
+            }
+        }
         Ok(())
     }
 
@@ -643,6 +680,19 @@ mod tests {
         log.open(kept, vec![]).unwrap();
         let of = |log: &Log| *log.disk.log(0).entry(2).unwrap();
         assert!(of(&log).lost && of(&log).hash == entry(2, 1, 1).hash);
+    }
+
+    /// Regression (seed 383604129): the segment of a damaged repair was still taken for needed.
+    #[test]
+    fn the_older_copy_takes_the_place_of_a_damaged_repair() {
+        let mut log = Log::new();
+        log.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
+        let repair = log.at;
+        log.write(vec![record(kind::MOVED, 1, 0, 0), entry(1, 1, 0)]).unwrap();
+        assert_eq!(number(log.disk.released(repair..log.at)), 10);
+        log.disk.damaged.insert(repair);
+        log.disk.released(repair..log.at).unwrap();
+        assert_eq!(number(log.disk.released(0..repair)), 10);
     }
 
     #[test]

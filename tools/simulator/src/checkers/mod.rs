@@ -692,6 +692,13 @@ impl Checkers {
         self.disks.get(&shard)
     }
 
+    /// Tells the model of a WAL which of its batches the simulator has damaged.
+    pub(crate) fn note_damaged(&mut self, shard: ShardOf, batches: BTreeSet<u64>) {
+        if let Some(disk) = self.disks.get_mut(&shard) {
+            disk.damaged = batches;
+        }
+    }
+
     /// Returns the models of all WALs.
     pub(crate) fn disks(&self) -> impl Iterator<Item = (ShardOf, &DiskChecker)> {
         self.disks.iter().map(|(shard, disk)| (*shard, disk))
