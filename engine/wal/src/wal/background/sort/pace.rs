@@ -20,8 +20,9 @@ const LEAD_MAX: i64 = 2 * TIMES * BATCH_BYTES_MAX as i64;
 const TURN_BYTES_MIN: usize = 256 << 10;
 /// The disk is free for a pass after this time without traffic.
 const IDLE_AFTER: Duration = Duration::from_millis(100);
-/// Appends pause after this time without traffic.
+/// Appends pause if less than so many bytes come in this time. Leases and snapshots write to the quietest WAL.
 const PAUSED_AFTER: Duration = Duration::from_secs(5);
+const TRICKLE_BYTES: u64 = 256 << 10;
 /// A pass that has read nothing for this long holds no append back.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
@@ -64,11 +65,21 @@ pub(super) struct Pace {
     /// The time and the length of the last batch of traffic.
     traffic_at: Monotonic,
     traffic_bytes: usize,
+    /// The last time at which the traffic reached [`TRICKLE_BYTES`], and the bytes since then.
+    busy_at: Monotonic,
+    trickled: u64,
 }
 
 impl Pace {
     pub(super) const fn new(now: Monotonic) -> Pace {
-        Pace { reads: Account::new(now), writes: Account::new(now), traffic_at: now, traffic_bytes: 0 }
+        Pace {
+            reads: Account::new(now),
+            writes: Account::new(now),
+            traffic_at: now,
+            traffic_bytes: 0,
+            busy_at: now,
+            trickled: 0,
+        }
     }
 
     /// Counts a batch that somebody waits for. Writes save nothing up beyond the share of one batch.
@@ -77,6 +88,10 @@ impl Pace {
         self.reads.earn(bytes, LEAD_MAX);
         self.writes.earn(bytes, 2 * TIMES * bytes.cast_signed());
         (self.traffic_at, self.traffic_bytes) = (now, bytes as usize); // a batch
+        self.trickled += bytes;
+        if self.trickled >= TRICKLE_BYTES {
+            (self.busy_at, self.trickled) = (now, 0);
+        }
     }
 
     /// Begins a pass, which owes nothing for earlier traffic.
@@ -109,7 +124,7 @@ impl Pace {
 
     /// The time from which appends pause, unless there is further traffic.
     pub(super) fn paused_from(&self) -> Monotonic {
-        self.traffic_at.after(PAUSED_AFTER)
+        self.busy_at.after(PAUSED_AFTER)
     }
 
     /// The time until which appends wait for a pass that is far behind, unless it reads earlier.
@@ -123,6 +138,17 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
+
+    /// One small batch a second kept the garbage and the spares of a WAL for ever.
+    #[test]
+    fn a_trickle_does_not_put_the_pause_off() {
+        let (mut pace, second) = (Pace::new(Monotonic(0)), |n: u64| Monotonic(n * 1_000_000_000));
+        pace.note_traffic(MIB as u64, second(1));
+        (2..10).for_each(|n| pace.note_traffic(4096, second(n)));
+        assert_eq!(pace.paused_from(), second(6));
+        (0..64).for_each(|_| pace.note_traffic(4096, second(10)));
+        assert_eq!(pace.paused_from(), second(15));
+    }
 
     #[test]
     fn a_pass_reads_twice_the_traffic_or_its_least_rate() {
