@@ -61,7 +61,7 @@ impl RetentionChecker {
         let log_start = replica.status().log_start;
         let (own, newest) =
             (commits.log_start(partition, marks.high_water.0), commits.log_start(partition, u64::MAX));
-        let committed = log_start_max(own, newest, low.0, replica.status().raising);
+        let committed = log_start_max(own, newest, low.0.max(snapshot.index.0), replica.status().raising);
         ensure(10, log_start.0 <= committed, || {
             format!(
                 "{}: it takes its log to begin at {log_start}; by what is committed up to {} it begins at {committed}",
@@ -96,9 +96,10 @@ impl RetentionChecker {
 /// The latest log start that a replica may know. `own` is committed below its commit index, and `newest` anywhere.
 ///
 /// A replica that accepted a base knows the log start, and gets its entry later. Its low-water mark shows the base only
-/// when that is durable; until then it is `raising`.
-fn log_start_max(own: u64, newest: u64, low_water: u64, raising: bool) -> u64 {
-    if raising { newest } else { own.max(low_water.min(newest)) }
+/// when that is durable; until then it is `raising`. A snapshot also has the start that was committed when it was taken,
+/// up to its own entry, and a restart may forget that commit. `covered` is the higher one of the two marks.
+fn log_start_max(own: u64, newest: u64, covered: u64, raising: bool) -> u64 {
+    if raising { newest } else { own.max(covered.min(newest)) }
 }
 
 /// Checks that a snapshot file's name and bytes are durable, and that it verifies from its first to its last byte.
