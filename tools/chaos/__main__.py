@@ -4,7 +4,7 @@ import sys
 
 sys.dont_write_bytecode = True
 import rig
-from backups import backup
+from backups import backup, backup_reads, pruning
 from commands import proxy, replace, tails
 from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
 from fleet import brakes, hosts
@@ -16,4 +16,4 @@ from store import remote_wal
 from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, levels, shards, replace, tails, members, backup, connections]
-rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, monitoring, storage, hosts, brakes, trust], WITH_TLS)
+rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust], WITH_TLS)

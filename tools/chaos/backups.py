@@ -1,10 +1,11 @@
-"""Five loaded nodes are backed up and restored into three."""
+"""Backups of real nodes, in a directory or in a real server of S3."""
 
-import asyncio, base64, json, os, pathlib, re, subprocess, urllib.request
+import asyncio, base64, functools, json, os, pathlib, re, subprocess, time, urllib.request
 from typing import Literal
 import tidelog
 from clients import Clients
 from rig import must, require, say, until
+from storage import MIB, io_bytes
 
 PARTITIONS, BULK_MIB, TRIMMED = 10, 40, 1001
 
@@ -34,9 +35,8 @@ class Bucket:
         key, secret, actions = 'chaos', os.urandom(16).hex(), ['Admin', 'Read', 'Write', 'List']
         users = [{'name': key, 'credentials': [{'accessKey': key, 'secretKey': secret}]}, {'name': 'anonymous'}]
         pathlib.Path(config := f'{data}.json').write_text(json.dumps({'identities': [{**user, 'actions': actions} for user in users]}))
-        with open(f'{data}.out', 'w') as out:
-            options = f'-dir={data} -ip=127.0.0.1 -master.volumeSizeLimitMB=256 -volume.max=32 -s3 -s3.config={config}'
-            subprocess.Popen(['weed', 'server', *options.split()], stdout=out, stderr=out, cwd=data)
+        self.data, self.options = data, f'-dir={data} -ip=127.0.0.1 -master.volumeSizeLimitMB=256 -volume.max=32 -s3 -s3.config={config}'
+        self.serve()
         os.environ.update(AWS_ENDPOINT=self.server, AWS_ALLOW_HTTP='true', AWS_ACCESS_KEY_ID=key, AWS_SECRET_ACCESS_KEY=secret, no_proxy='127.0.0.1')
 
         def create():
@@ -47,19 +47,31 @@ class Bucket:
 
         await until('the server of S3', create, 120)
 
+    def serve(self):
+        with open(f'{self.data}.out', 'a') as out:
+            self.process = subprocess.Popen(['weed', 'server', *self.options.split()], stdout=out, stderr=out, cwd=self.data)
+
     def ask(self, method, path, content=None):
         request = urllib.request.Request(f'{self.server}/backups{path}', content, {'Content-Type': 'application/octet-stream'}, method=method)
         with urllib.request.urlopen(request, timeout=30) as answer:
             return answer.read()
 
     def files(self):
-        return {name: int(size) for name, size in re.findall(r'<Key>chaos/(.*?)</Key>.*?<Size>(\d+)<', self.ask('GET', '?list-type=2').decode())}
+        page = self.ask('GET', '?list-type=2&max-keys=10000').decode()
+        require('<IsTruncated>true' not in page, 'the bucket has too many files for the rig')
+        return {name: int(size) for name, size in re.findall(r'<Key>chaos/(.*?)</Key>.*?<Size>(\d+)<', page)}
 
     def get(self, name):
         return self.ask('GET', f'/chaos/{name}')
 
     def set(self, name, content):
         self.ask('PUT' if content else 'DELETE', f'/chaos/{name}', content)
+
+
+async def succeed(rig, *words, input=b'', **values):
+    code, out, err = await tidelog.run(*rig.commands.line(*words, **values, output='json'), input=input)
+    require(code == 0, 'a command has failed', words, err)
+    return [json.loads(line) for line in out.splitlines()]
 
 
 async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
@@ -70,10 +82,7 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
     await store.start(rig.root)
     source = {'from': store.place}
 
-    async def done(*words, input=b'', **values):
-        code, out, err = await tidelog.run(*commands.line(*words, **values, output='json'), input=input)
-        require(code == 0, 'a command has failed', words, err)
-        return [json.loads(line) for line in out.splitlines()]
+    done = functools.partial(succeed, rig)
 
     async def read(log, partition=0, node=None):
         lines = await done('read', log=log, partition=partition, node=node, timeout='30s')
@@ -105,7 +114,7 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
 
     await rig.start(PARTITIONS, (1, 2, 1, 2, 1))
     await done('log', 'create', 'bulk', timeout='30s')
-    await done('append', log='bulk', batch=16, in_flight=16, session='bulk', first_sequence=1, timeout='60s', input=b''.join(b'%4095d\n' % n for n in range(256 * BULK_MIB)))
+    await done('append', log='bulk', batch=16, in_flight=16, session='bulk', first_sequence=1, timeout='60s', input=b''.join(rig.random.randbytes(4095).replace(b'\n', b' ') + b'\n' for _ in range(256 * BULK_MIB)))
     await done('log', 'trim', 'bulk', before=TRIMMED)
     await done('core', 'put', 'setting', 'saved')
     clients = Clients(rig, pace=0.1, silence=3, sizes=(100, 4000))
@@ -138,7 +147,7 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
         store.set(name, content)
         for command in verify, commands.line('restore', **source):
             code, out, err = await tidelog.run(*command)
-            require(code == 1 and name in out + err, 'damage was not found', command, out, err)
+            require(code == 1 and (name if content else os.path.dirname(name)) in out + err, 'damage was not found', command, out, err)
         require((after := await done('log', 'list')) == logs, 'a refused restore has changed the cluster', logs, after)
         rig.counts['damage refused'] += 1
     store.set(name, whole)
@@ -169,3 +178,72 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
                 rig.counts['record compared'] += len(restored)
     require((await done('core', 'get', 'setting'))[0]['value'] == 'saved', 'a key differs')
     require((await done('append', log='bulk', timeout='30s', input=b'next\n'))[0]['offset'] == bulk[-1][0] + 1, 'the log goes on elsewhere')
+
+
+async def pruning(rig, backups=200):
+    """Encrypted backups of a log that is trimmed go to SeaweedFS, which is killed during one. A prune then frees nine tenths.
+
+    The destination must have at most 1.3 times the bytes that the kept backups restore. Needs `weed`, `age` and `lz4`."""
+    store, done, key, records, began = Bucket(), functools.partial(succeed, rig), f'{rig.root}/key', [], []
+    await asyncio.gather(store.start(rig.root), rig.start(1, (1,)), must('age-keygen', '-o', key))
+    public = subprocess.check_output(['age-keygen', '-y', key], text=True).strip()
+    await done('log', 'create', 'wal', '--wait-for-backup', timeout='30s')
+    for number in range(backups):
+        records += (new := [rig.random.randbytes(1024).replace(b'\n', b' ') for _ in range(100)])
+        await done('append', log='wal', input=b'\n'.join(new) + b'\n')
+        is_cut = number == backups - 10
+        running = rig.spawn(done('backup', 'create', to=store.place, encrypt_to=public, rate='32KiB' if is_cut else None))
+        if is_cut:
+            await until('the hold', lambda: has_hold(rig))
+            store.process.kill()
+            store.process.wait()
+            await asyncio.sleep(10)
+            require(not running.done(), 'the backup has not waited for the server')
+            store.serve()
+            rig.counts['server killed'] += 1
+        (created,) = await running
+        require(not created['gaps'], 'a backup has a gap', created)
+        began.append(created['began_ms'])
+        await done('log', 'trim', 'wal', before=len(records) * 9 // 10)
+
+    # The outage separates the last nine backups from the others.
+    before, keep = sum(store.files().values()), int(time.time() * 1000) - (began[-10] + began[-9]) // 2
+    await must(tidelog.BIN, 'backup', 'prune', '--from', store.place, '--keep', f'{keep}ms')
+    await must(tidelog.BIN, 'backup', 'verify', '--from', store.place, '--identity', key)
+    restorable = set()
+    for number in range(backups - 8, backups + 1):
+        await done('restore', backup=number, identity=key, log='wal', **{'from': store.place, 'as': f'copy-{number}'})
+        found = [base64.b64decode(line['payload']) for line in await done('read', log=f'copy-{number}') if 'payload' in line]
+        require(found == records[(number - 1) * 90 : number * 100], 'a kept backup has other records', number)
+        restorable.update(found)
+    ratio = (after := sum((files := store.files()).values())) / sum(map(len, restorable))
+    say(f'{before >> 10} KiB before the prune, {after >> 10} KiB after it: {ratio:.2f} bytes for each that can be restored')
+    require(ratio <= 1.3, 'the prune has left too much')
+    chunk = store.get(next(name for name in files if f'-{len(records) - 100}-{len(records)}-' in name))
+    content = subprocess.check_output(['sh', '-c', 'age --decrypt -i "$0" | lz4 --decompress', key], input=chunk)
+    require(all(record in content and record not in chunk for record in new), 'age and lz4 do not give the records of a chunk')
+
+
+async def has_hold(rig):
+    return any(cursor['name'].startswith('tidelog-backup-') for cursor in (await rig.commands.describe('wal'))['cursors'])
+
+
+async def backup_reads(rig, partitions=1000, megabytes=512):
+    """A backup of many partitions reads at most six times their bytes from the disk while they are young, and twice when they are sorted."""
+    for name, budget, most in ('young', 4 * megabytes, 6), ('sorted', megabytes // 8, 2):
+        await rig.start(partitions, (1,), {'wal.budget': f'{budget}MiB', 'wal.segment_size': '16MiB', 'wal.cache': '16MiB', 'scrub.rate': '0B'})
+        (node,) = rig.nodes.values()
+        connection, rounds = await tidelog.Connection.open(node.address), megabytes * 1024 // partitions
+        for _ in range(rounds):
+            await asyncio.gather(*(connection.send(tidelog.append(p, [bytes(1024)])) for p in rig.partitions))
+
+        async def settled():
+            await asyncio.sleep(2)
+            storage = (await rig.commands.status())[0]['reports'][0]['storage']
+            return not storage['is_passing'] and storage
+
+        storage, before = await until('the end of the passes', settled), io_bytes(node, 'read_bytes')
+        (created,) = await succeed(rig, 'backup', 'create', to=f'{rig.root}/{name}')
+        ratio = (io_bytes(node, 'read_bytes') - before) / (created['records'] * 1024)
+        say(f'{name}: {ratio:.2f} bytes read for each of {created["records"] >> 10} MiB; {storage["unsorted_bytes"] // MIB} MiB of old segments are not sorted')
+        require(created['records'] == rounds * partitions and 0.5 < ratio <= most, 'the backup reads too much, or not from the disk')

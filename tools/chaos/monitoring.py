@@ -379,6 +379,14 @@ async def leaderless(drill, node):
         each.start()
 
 
+@fault
+async def backup_old(drill, node):
+    """This fault is the last, because it comes back by itself."""
+    await must(*drill.rig.commands.line('backup', 'create', to=f'{drill.rig.root}/backups'))
+    await watch('the age', lambda: drill.prometheus.ask('query', query='tidelog_backup_age_seconds > 10'), has_numbers)
+    yield Signs('backup_old', [await drill.rig.leader(tidelog.CORE)], variables={'DESTINATION': 'backups'})
+
+
 async def monitoring(rig, faults=','.join(FAULTS)):
     """Each alert fires in a real Prometheus, and its runbook makes the cluster healthy again. Needs root.
 
@@ -394,7 +402,7 @@ async def monitoring(rig, faults=','.join(FAULTS)):
     os.nice(-15)
     os.symlink(os.path.abspath(tidelog.BIN), f'{rig.root}/tidelog')
     timing = {'replication.heartbeat': '100ms', 'replication.election_timeout': '1s', 'replication.balance_after': '0s'}
-    settings = {**timing, 'admin.cursor_bytes': '1MiB', 'scrub.every': '10s', 'security.mode': 'open'}
+    settings = {**timing, 'admin.cursor_bytes': '1MiB', 'admin.backup_age': '25s', 'scrub.every': '10s', 'security.mode': 'open'}
     rig.certify()
     await rig.start(6, [2] * 5, settings, CachedDisk, cuts=True, environment=environment)
     drill = Drill(rig)

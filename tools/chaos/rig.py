@@ -325,12 +325,12 @@ class Rig:
         for node in self.nodes.values():
             await node.ready()
 
-    async def leader(self):
-        """The leader of partition 0, when all nodes answer and agree."""
+    async def leader(self, partition=0):
+        """The leader of a partition, when all nodes answer and agree."""
 
         async def agreed():
             status = await self.commands.status()
-            known = {replica['leader'] for node in status for replica in node['partitions'] if replica['partition'] == 0}
+            known = {replica['leader'] for node in status for replica in node['partitions'] if replica['partition'] == partition}
             return len(known) == 1 and sum(node['reachable'] for node in status) == len(self.nodes) and known.pop()
 
         return self.nodes[await until('the nodes to agree on a leader', agreed, 30)]

@@ -109,9 +109,4 @@ async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
     await asyncio.sleep(15)
     before, served = await reads(first), await replay()
     say(f'a replay reads {(await reads(first) - before) / served:.2f} bytes for each byte')
-    before, live = await reads(first), (await report(first))['storage']
-    code, _, err = await tidelog.run(*commands.line('backup', 'create', to=f'{rig.root}/backup'))
-    require(code == 0, 'the backup has failed', err)
-    say(f'a backup reads {(await reads(first) - before) / live["live_bytes"]:.2f} bytes for each byte; '
-        f'{live["unsorted_bytes"] // MIB} of {live["live_bytes"] // MIB} MiB are not sorted')
     load.kill()

@@ -160,6 +160,17 @@ tests:
             exp_annotations: {summary: "A cursor holds much of a partition on node 2", runbook: docs/runbooks/cursor-behind.md}
 
   - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="backup_old"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogBackupOld, eval_time: 6m}
+      - alertname: TidelogBackupOld
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "The last complete backup is old", runbook: docs/runbooks/backup-old.md}
+
+  - interval: 1m
     input_series: [{series: 'tidelog_symptom{node="2", kind="certificate_expires"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:

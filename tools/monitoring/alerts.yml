@@ -116,6 +116,14 @@ groups:
           summary: A cursor holds much of a partition on node {{ $labels.node }}
           runbook: docs/runbooks/cursor-behind.md
 
+      - alert: TidelogBackupOld
+        expr: max by (job, cluster, node) (tidelog_symptom{kind="backup_old"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The last complete backup is old
+          runbook: docs/runbooks/backup-old.md
+
       - alert: TidelogCertificateExpires
         expr: max by (job, cluster, node) (tidelog_symptom{kind="certificate_expires"}) == 1
         for: 5m

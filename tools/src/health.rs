@@ -80,6 +80,7 @@ fn advice(kind: &str) -> &'static str {
         "damage" => "Check the disk, and replace it if the findings go on.",
         "peer_unreachable" | "peer_slow" => "Check the network between the nodes, in both directions.",
         "cursor_behind" => "Start its reader, or run `tidelog cursor delete`.",
+        "backup_old" => "Check the job that runs `tidelog backup create`.",
         "quota_reached" => "Run `tidelog log trim`, or raise the quota with `tidelog log alter`.",
         "accepts_plain" => "Remove that key once all nodes and clients use TLS, and restart the node.",
         "same_machine" => "Give them the same node.host, and restart them.",
@@ -108,6 +109,8 @@ pub(crate) struct Health {
     partitions: usize,
     served: usize,
     under_replicated: usize,
+    /// The time since the last complete backup began.
+    backup_age_ms: Option<u64>,
     pub(crate) findings: Vec<Finding>,
 }
 
@@ -167,6 +170,12 @@ impl Health {
             partitions,
             served: served.len() - restoring.len(),
             under_replicated: weak.len(),
+            backup_age_ms: view
+                .up
+                .values()
+                .flat_map(|node| &node.reports)
+                .filter_map(|it| it.backup_age_ms)
+                .min(),
             findings,
         }
     }
@@ -192,10 +201,11 @@ impl Health {
     pub(crate) fn summary(&self) -> String {
         let Health { nodes, nodes_up, partitions, served, .. } = self;
         let verdict = if self.healthy { "healthy" } else { "NOT HEALTHY" };
+        let backup = self.backup_age_ms.map_or(String::new(), |ms| format!(", last backup {} ago", age(ms)));
         match nodes_up {
             0 => format!("{verdict}: no node answers"),
             _ => format!(
-                "{verdict}: {nodes_up} of {nodes} nodes up, {served} of {partitions} partitions served"
+                "{verdict}: {nodes_up} of {nodes} nodes up, {served} of {partitions} partitions served{backup}"
             ),
         }
     }
@@ -458,6 +468,8 @@ impl<'a> ClusterView<'a> {
                 SymptomKind::Damage if self.up[&node].partitions.iter().all(|it| it.damaged == 0) => {
                     Severity::Note
                 }
+                // It must not hold up a rolling restart.
+                SymptomKind::BackupOld => Severity::Note,
                 // The owner of a log decides about these.
                 SymptomKind::QuotaReached | SymptomKind::CursorBehind => Severity::Note,
                 _ => Severity::Warning,

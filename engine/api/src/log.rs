@@ -133,7 +133,7 @@ impl Log {
     pub fn seal_with(&self, by: impl Into<Authority>) -> Pending<PerPartition<Bounds>> {
         let (log, by) = (self.clone(), by.into());
         Pending::started(async move {
-            if by != Authority::Force {
+            if !matches!(by, Authority::Force | Authority::Admin) {
                 log.check_authority(by).await?;
             }
             let info = log.cluster.freeze_partition_count(log.id()).await?;

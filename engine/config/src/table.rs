@@ -443,6 +443,10 @@ configuration! {
         /// leads.
         cursor_bytes: u64 = Node, Size(1, 1 << 60, 1), Given("1GiB");
 
+        /// The core's leader reports the symptom backup_old if the last complete backup began longer ago than this. A
+        /// cluster that has never had one reports nothing.
+        backup_age: Duration = Node, Time(ms(1), YEARS), Given("26h");
+
         /// Whether /metrics needs HTTPS and a certificate of the cluster. The probes never do.
         tls: bool = Node, Flag, Given("false");
     }

@@ -239,6 +239,11 @@ impl Access {
         client == PrincipalId::NONE || self.accounts.get(&client).is_some_and(has_right)
     }
 
+    /// All accounts.
+    pub fn accounts(&self) -> impl Iterator<Item = &Account> {
+        self.from(PrincipalId::NONE)
+    }
+
     /// The accounts from this id on.
     pub(crate) fn from(&self, first: PrincipalId) -> impl Iterator<Item = &Account> {
         self.accounts.range(first..).map(|(_, account)| &**account)

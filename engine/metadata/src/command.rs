@@ -254,6 +254,27 @@ pub enum Command {
         /// The usage above which replicas leave a disk, in percent.
         disk_high_percent: Option<u8>,
     },
+    /// Notes that a complete backup has ended.
+    BackedUp {
+        /// The time at which it began, in ms since 1970.
+        began_ms: u64,
+    },
+    /// Sets a key of a backup, unless it exists.
+    RestoreKey {
+        /// The key.
+        key: Vec<u8>,
+        /// Its value.
+        value: Vec<u8>,
+        /// The client whose quota it counts for.
+        owner: PrincipalId,
+    },
+    /// Gives a restored log its owner.
+    RestoreOwner {
+        /// The log.
+        log: LogId,
+        /// The client whose quota it counts for.
+        owner: PrincipalId,
+    },
 }
 
 impl Command {
@@ -313,6 +334,9 @@ impl Command {
                 | Command::AlterLog { expected: Some(_), .. }
                 | Command::GrowLog { expected: Some(_), .. }
                 | Command::SealLog { .. }
+                | Command::BackedUp { .. }
+                | Command::RestoreKey { .. }
+                | Command::RestoreOwner { .. }
                 | Command::DeleteLog { .. }
         )
     }

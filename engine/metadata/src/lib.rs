@@ -107,7 +107,7 @@ use std::io::{self, Cursor, Read};
 use tidelog_types::{Generation, Index, NodeId, Position, PrincipalId};
 
 /// The version of a snapshot's format.
-const SNAPSHOT_VERSION: u8 = 5;
+const SNAPSHOT_VERSION: u8 = 6;
 
 /// The state of the core. The default is the state before the first command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -143,13 +143,13 @@ impl Core {
         self.keys.version
     }
 
-    /// The keys that do not end with a lease, and their values, in the order of the keys.
-    pub fn unleased_keys(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+    /// The keys that do not end with a lease, with their values and owners, in the order of the keys.
+    pub fn unleased_keys(&self) -> impl Iterator<Item = (&[u8], &[u8], PrincipalId)> {
         self.keys
             .values
             .from(&[][..])
             .filter(|(_, value)| value.lease == 0)
-            .map(|(key, value)| (key, &value.bytes[..]))
+            .map(|(key, value)| (key, &value.bytes[..], value.owner))
     }
 
     /// The tokens that were granted.
@@ -197,6 +197,7 @@ impl Core {
         }
         match command.bounded() {
             Command::Put { key, value, expected, lease } => self.put(key, value, expected, lease, by),
+            Command::RestoreKey { key, value, owner } => self.put(key, value, Some(0), 0, owner),
             Command::Delete { key, expected } => {
                 let before = self.keys.lease_of(&key);
                 let outcome = self.keys.delete(&key, expected);

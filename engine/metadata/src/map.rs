@@ -129,6 +129,7 @@ pub struct PartitionMap {
     frozen: bool,
     settings: ClusterSettings,
     access: Access,
+    last_backup_ms: Option<u64>,
 }
 
 impl PartitionMap {
@@ -432,6 +433,8 @@ impl PartitionMap {
                 self.table.change(partition, |held| held.machines = Machines::default());
                 fed
             }
+            Command::BackedUp { began_ms } => self.last_backup_ms.replace(began_ms) != Some(began_ms),
+            Command::RestoreOwner { log, owner } => self.restore_owner(log, owner),
             Command::Left(node) => self.leave(node),
             Command::Joined(node) => self.joining.remove(&node),
             Command::Admit { stated, replaces } => self.admit(stated, replaces).map(|()| true)?,
@@ -475,6 +478,11 @@ impl PartitionMap {
             self.version += 1;
         }
         Ok(Outcome::Done { version: self.version })
+    }
+
+    /// The time at which the last complete backup began, in ms since 1970.
+    pub fn last_backup_ms(&self) -> Option<u64> {
+        self.last_backup_ms
     }
 
     /// Sets one field of a partition's entry. Returns whether the map changed.

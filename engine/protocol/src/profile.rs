@@ -155,6 +155,18 @@ impl Request {
                             Operation::Describe => {
                                 (("describe a log", SeeLog, Never), Cost { bytes: RESULT_BYTES_MAX, ..cost })
                             }
+                            Operation::SetCursor { name, .. } if name.unpack().is_hold() => {
+                                (("hold records for a backup", Admin, Once), cost.urgent())
+                            }
+                            Operation::DeleteCursor { name, .. } if name.is_hold() => {
+                                (("release the hold of a backup", Admin, Once), cost.urgent())
+                            }
+                            Operation::Trim { by: Authority::Admin, .. }
+                            | Operation::Seal { by: Authority::Admin }
+                            | Operation::SetCursor { by: Authority::Admin, .. }
+                            | Operation::DeleteCursor { by: Authority::Admin, .. } => {
+                                (("overrule a backup", Admin, Always), cost.urgent())
+                            }
                             Operation::SetCursor { by: Authority::Force, .. } => {
                                 (("set a cursor", OwnLog, Always), cost.urgent())
                             }

@@ -125,6 +125,8 @@ pub struct ShardReport {
     pub damage_found: u64,
     /// The lead of the host's clock over the time of most of the peers, as far as it is certain; negative if it is behind.
     pub clock_skew_ms: i64,
+    /// The time since the cluster's last complete backup began, if it has had one.
+    pub backup_age_ms: Option<u64>,
     /// The nodes with which the shard shares a partition.
     #[serde(skip)]
     pub peers: Vec<PeerReport>,
@@ -275,6 +277,8 @@ pub enum SymptomKind {
     QuotaReached,
     /// The node is in the mode `tls`, but gives all rights to connections without TLS.
     AcceptsPlain,
+    /// The cluster has had a complete backup, but not for a long time.
+    BackupOld,
     /// A kind that only a later version knows.
     #[default]
     #[serde(other)]
@@ -283,7 +287,7 @@ pub enum SymptomKind {
 
 impl SymptomKind {
     /// The kinds that this version reports, with their names in JSON, metrics and the log.
-    pub const NAMES: [(SymptomKind, &str); 13] = [
+    pub const NAMES: [(SymptomKind, &str); 14] = [
         (SymptomKind::DiskFull, "disk_full"),
         (SymptomKind::NodeSlow, "node_slow"),
         (SymptomKind::DiskSlow, "disk_slow"),
@@ -297,6 +301,7 @@ impl SymptomKind {
         (SymptomKind::CertificateExpires, "certificate_expires"),
         (SymptomKind::QuotaReached, "quota_reached"),
         (SymptomKind::AcceptsPlain, "accepts_plain"),
+        (SymptomKind::BackupOld, "backup_old"),
     ];
 
     /// Its name.

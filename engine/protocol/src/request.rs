@@ -112,8 +112,10 @@ pub struct Conditions {
 /// A part of a partition that a backup cannot read as records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Export {
-    /// The highest token of each resource that programs number themselves.
+    /// The cursors, the writer's token, and the highest token of each resource that programs number themselves.
     Tokens,
+    /// No entry. The offsets of the answer end where the records of the state machine do. It is refused if that cannot go on.
+    Applied,
     /// A piece of a snapshot of the state machine. Its entry has the end of the state's records as its offset.
     State {
         /// The client's random name for the snapshot, which is taken for the first piece.
@@ -237,8 +239,8 @@ pub enum Read {
     Export {
         /// The partition.
         partition: PartitionId,
-        /// The part must reflect at least the records below this offset.
-        end: Offset,
+        /// The part must reflect at least the records below this offset. With `None`, any replica gives what it has.
+        end: Option<Offset>,
         /// The part.
         part: Export,
     },

@@ -173,6 +173,10 @@ impl Machine {
         self.is_on_disk == Some(true)
     }
 
+    pub(super) fn is_put_off(&self) -> bool {
+        self.put_off.is_some()
+    }
+
     pub(super) fn retry_at(&self) -> Option<Monotonic> {
         self.retry_at
     }

@@ -262,6 +262,14 @@ impl PartitionReplica {
         self.applier.applied_end()
     }
 
+    /// The reason why the state machine does not go on.
+    pub(crate) fn machine_trouble(&self) -> Option<String> {
+        let is_put_off = self.applier.machine()?.is_put_off();
+        self.applier
+            .trouble(&self.replica)
+            .or_else(|| is_put_off.then(|| "keeps asking for another try".into()))
+    }
+
     #[inline(always)]
     pub(crate) fn marks(&self) -> Marks {
         self.applier.marks(&self.replica)

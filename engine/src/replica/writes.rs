@@ -295,7 +295,9 @@ impl PartitionReplica {
         let first = self.bounds().start;
         match *operation {
             // A snapshot has removed records above the log start.
-            Operation::SetCursor { at, .. } if (self.replica.state().start()..first).contains(&at.offset) => {
+            Operation::SetCursor { name, at, .. }
+                if (self.replica.state().start()..first).contains(&at.offset) && !name.unpack().is_hold() =>
+            {
                 Some(RequestError::Truncated { first })
             }
             Operation::Trim { by, .. }

@@ -249,6 +249,7 @@ impl Shard {
             return;
         }
         let node = self.options.node;
+        let backed_up = map.and_then(|map| map.last_backup_ms());
         let report = filled!(ShardReport {
             shard: self.options.shard.get(),
             uptime_ms: u64::try_from(now.since(self.started).as_millis()).unwrap_or(u64::MAX),
@@ -256,6 +257,7 @@ impl Shard {
             metrics: self.inbox.metrics.load(),
             traffic: self.network.transport.traffic(),
             queues: self.status().shard_bounds(),
+            backup_age_ms: backed_up.map(|began| self.steady.wall().get().saturating_sub(began)),
             ..self.meter.report(open)
         });
         let scene = SymptomInputs {

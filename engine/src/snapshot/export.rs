@@ -10,7 +10,7 @@ use crate::request::{Export, InvalidReason, Records, Reply, RequestError, Respon
 use crate::services::{CallHandle, Lane};
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_types::{Control, Import, Index, Monotonic, Offset, RecordHeader, filled};
+use tidelog_types::{Control, Fence, Import, Index, Monotonic, Offset, Offsets, RecordHeader, filled};
 
 /// The maximum number of a shard's snapshots that are being read. Further clients are told *busy*.
 const STREAMS_MAX: usize = 8;
@@ -51,11 +51,12 @@ impl Exports {
         cx: &mut Context<'_>,
         replica: &mut PartitionReplica,
         origin: Origin,
-        (end, part): (Offset, Export),
+        (end, part): (Option<Offset>, Export),
     ) {
         let Export::State { name, piece: number } = part else {
-            let tokens = check_leader(cx, replica, end).and_then(|()| tokens(replica));
-            return cx.respond(origin, tokens);
+            let whole = if part == Export::Tokens { tokens } else { applied };
+            let response = check_leader(cx, replica, end).and_then(|()| whole(replica));
+            return cx.respond(origin, response);
         };
         let known = self.0.extract_if(.., |it| (it.header.partition, it.name) == (replica.id(), name)).next();
         let mut stream = match known.map_or_else(|| self.begin(cx, replica, end, (name, number)), Ok) {
@@ -77,20 +78,11 @@ impl Exports {
         &self,
         cx: &mut Context<'_>,
         replica: &mut PartitionReplica,
-        end: Offset,
+        end: Option<Offset>,
         (name, number): (u64, u64),
     ) -> Result<ExportStream, RequestError> {
         check_leader(cx, replica, end)?;
-        if replica.replica().status().environment.is_plain {
-            let why = "the leader runs no state machine for the partition, and no voter with the state has taken over";
-            return Err(RequestError::unavailable(UnavailableReason::NoSnapshot, why));
-        }
-        let Some(applied) = replica.applied_end() else {
-            return Err(RequestError::invalid(
-                InvalidReason::NoStateMachine,
-                "the partition has no state machine",
-            ));
-        };
+        let applied = applied_end(replica)?;
         if number > 0 {
             return Err(lost("this node has not begun it, or has dropped it"));
         }
@@ -98,7 +90,7 @@ impl Exports {
             return Err(RequestError::busy(LATER));
         }
         let why = "the state machine gives no snapshot now: it is behind, is being rebuilt, or has stopped";
-        let begun = (applied >= end)
+        let begun = (Some(applied) >= end)
             .then(|| replica.snapshots().begin_stream(Index::ZERO))
             .flatten()
             .ok_or_else(|| RequestError::unavailable(UnavailableReason::NoSnapshot, why))?;
@@ -192,24 +184,57 @@ impl Drop for ExportStream {
 }
 
 /// Checks that the replica leads, and has committed the records below `end`.
-fn check_leader(cx: &Context<'_>, replica: &PartitionReplica, end: Offset) -> Result<(), RequestError> {
+fn check_leader(
+    cx: &Context<'_>,
+    replica: &PartitionReplica,
+    end: Option<Offset>,
+) -> Result<(), RequestError> {
+    let Some(end) = end else { return Ok(()) };
     if !replica.replica().is_leader() {
         return Err(cx.not_leader(replica.id(), replica.replica().leader()));
     }
     if replica.bounds().end < end { Err(RequestError::busy(LATER)) } else { Ok(()) }
 }
 
-/// Returns the tokens of the program's own resources, and an entry for each cursor that has a token.
+/// The offset after the records of the replica's state machine.
+fn applied_end(replica: &PartitionReplica) -> Result<Offset, RequestError> {
+    if replica.replica().status().environment.is_plain {
+        let why =
+            "the leader runs no state machine for the partition, and no voter with the state has taken over";
+        return Err(RequestError::unavailable(UnavailableReason::NoSnapshot, why));
+    }
+    let Some(applied) = replica.applied_end() else {
+        return Err(RequestError::invalid(
+            InvalidReason::NoStateMachine,
+            "the partition has no state machine",
+        ));
+    };
+    Ok(applied)
+}
+
+/// See [`Export::Applied`].
+fn applied(replica: &PartitionReplica) -> Response {
+    let offsets = Offsets { start: Offset::ZERO, end: applied_end(replica)? };
+    match replica.machine_trouble() {
+        Some(why) => {
+            Err(RequestError::unavailable(UnavailableReason::NoSnapshot, format!("the state machine {why}")))
+        }
+        None => Ok(Reply::Records(Box::new(filled!(Records { offsets })))),
+    }
+}
+
+/// See [`Export::Tokens`].
 fn tokens(replica: &PartitionReplica) -> Response {
-    let log = replica.replica().log();
-    let guarded = replica.replica().state().cursors(log.newest_timestamp()).filter(|cursor| cursor.token > 0);
-    let cursors = guarded.map(|it| Control::Cursor {
+    let (log, state) = (replica.replica().log(), replica.replica().state());
+    let now = log.newest_timestamp();
+    let cursors = state.cursors(now).map(|it| Control::Cursor {
         name: it.name.pack(),
         offset: Some(it.offset),
-        expiry_ms: 0,
+        expiry_ms: it.expires.map_or(0, |expires| expires.0 - now.0),
         token: it.token,
     });
-    let all = log.own_tokens().map(|fence| Control::Import(Import::Token(fence))).chain(cursors);
+    let tokens = log.own_tokens().chain(log.newest_state().writer().map(Fence::writer));
+    let all = tokens.map(|fence| Control::Import(Import::Token(fence))).chain(cursors);
     answer(
         all.flat_map(|control| RecordHeader::of_control(control, Offset::ZERO).with_payload(&[])).collect(),
     )

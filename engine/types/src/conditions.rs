@@ -123,6 +123,8 @@ pub enum Authority {
     /// No token is checked. This is for operators, and for collectors that run outside the writer. A forced trim still
     /// stops at cursors.
     Force,
+    /// Like [`Self::Force`], but a trim also removes records that are kept for a backup. It needs the right `admin`.
+    Admin,
 }
 
 impl Authority {

@@ -1,7 +1,7 @@
 //! The entries that only a restore writes. `docs/design/backup.md` has their rules.
 
 use crate::record::Extension;
-use crate::{Fence, Offset, ResourceId};
+use crate::{Era, Fence, Offset, ResourceId};
 
 /// The content of an entry of the kind [`Import`](crate::RecordKind::Import).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,6 +30,10 @@ pub enum Import {
 impl Import {
     /// The bytes of each piece of a snapshot. The last one has fewer.
     pub const PIECE_BYTES: usize = 1 << 20;
+    /// The most that an imported record may be ahead of the leader's clock. Its timestamp becomes the partition's time.
+    pub const AHEAD_MS_MAX: u64 = 60_000;
+    /// The highest era that a restore can ask for. Tokens have 16 bits for it, and recoveries need the upper half.
+    pub const ERA_MAX: Era = Era(1 << 15);
 
     /// A token has the same place as in a data entry.
     pub(crate) fn extension(self) -> Extension {

@@ -10,6 +10,10 @@ pub const PAYLOAD_BYTES_MAX: usize = 2 << 20;
 pub const RECORDS_MAX: u32 = 1 << 16;
 /// Most cursors of one partition.
 pub const CURSORS_MAX: usize = 64;
+/// Most [holds](crate::CursorName::is_hold) of a partition. They do not count as its cursors.
+pub const HOLDS_MAX: usize = 16;
+/// Most fenced resources of a partition that programs number themselves.
+pub const OWN_FENCES_MAX: usize = 8 << 10;
 /// Largest result of a state machine that is sent to the client that appended the entry.
 pub const RESULT_BYTES_MAX: usize = 32 << 10;
 /// Largest batch, header and footer included. One sync makes at most this much durable.

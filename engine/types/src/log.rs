@@ -128,6 +128,21 @@ name!(CursorName);
 impl CursorName {
     /// Most bytes of a name.
     pub const BYTES_MAX: usize = 40;
+    /// The cursor by which a partition asks that trims and retention wait for the next backup. Each backup moves it to the end
+    /// of the saved records.
+    pub const NEXT_BACKUP: &'static str = "tidelog-next-backup";
+    /// The beginning of the name of a [hold](Self::is_hold).
+    pub const HOLD_PREFIX: &'static str = "tidelog-backup-";
+
+    /// Whether this is a *hold*: the cursor of a running backup. Only admins set and delete holds.
+    pub fn is_hold(&self) -> bool {
+        self.0.starts_with(CursorName::HOLD_PREFIX.as_bytes())
+    }
+
+    /// Whether this cursor keeps records for a backup. [`Authority::Admin`](crate::Authority::Admin) passes it.
+    pub fn is_for_backup(&self) -> bool {
+        self.is_hold() || self.as_str() == CursorName::NEXT_BACKUP
+    }
 
     /// The name as text.
     pub fn as_str(&self) -> &str {

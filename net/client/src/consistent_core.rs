@@ -228,7 +228,8 @@ impl ConsistentCore {
 
     /// Runs a command, and returns its outcome. A refusal is an error, and `NotYet` becomes
     /// [`RequestError::Unavailable`].
-    pub(crate) async fn outcome(&self, command: Command) -> Result<Outcome, Error> {
+    #[doc(hidden)]
+    pub async fn outcome(&self, command: Command) -> Result<Outcome, Error> {
         let mut earlier = None;
         for _ in 0..TRIES {
             let error = match self.once(command.clone()).await {

@@ -293,6 +293,8 @@ fn details(request: &Request) -> Vec<String> {
                     other => format!("client {name}: {other:?}"),
                 }
             }
+            // The audit must not have the value.
+            Some(Command::RestoreKey { .. }) => "keys".into(),
             other => other.iter().map(|it| format!("{it:?}")).collect(),
         },
         Request::Read(Read::Export { partition, .. } | Read::Records { partition, .. })

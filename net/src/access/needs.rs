@@ -132,6 +132,9 @@ fn of_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
             own("delete a log", GrantSubject::Log(log), partitions(log)).urgent()
         }
         Command::SealLog { log } => own("seal a log", GrantSubject::Log(log), 0),
+        Command::BackedUp { .. } => admin("note a backup"),
+        Command::RestoreKey { .. } => Requirement { audited: AuditPolicy::Once, ..admin("restore") },
+        Command::RestoreOwner { .. } => admin("restore an owner"),
         Command::Drain { .. } => admin("drain a node"),
         Command::Maintain { .. } => admin("announce a maintenance"),
         Command::Set { .. } => admin("change the settings of the cluster"),

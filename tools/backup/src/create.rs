@@ -1,37 +1,54 @@
-//! Taking a backup.
+//! Taking a backup. Each step ends for all partitions before the next one begins:
 //!
-//! 1. One snapshot of the consistent core gives the logs and the keys.
-//! 2. Each partition is compared with the files that the destination has of it, and a cursor holds the records that are missing.
-//! 3. Each partition gives its state machine's snapshot, then its end and its cursors, and then the missing records.
-//! 4. The manifest is written.
+//! 1. the starts, with a hold on the records that the destination lacks
+//! 2. the cursors
+//! 3. the keys, the accounts and the settings of the logs, as of one entry of the consistent core
+//! 4. the states of the state machines
+//! 5. the ends and the tokens
+//!
+//! So whatever describes a log is newer than its saved start, and older than its saved end. Then the records are copied, and
+//! the manifest is written.
 
-use crate::holds::{self, BackupCursors};
-use crate::manifest::{BackupFile, Chunk, Manifest, SavedLog, SavedPartition, SavedState, Summary};
-use crate::remote::{RemotePartition, VerifiedEntry};
-use crate::{COPIES_MAX, Error, Progress, REQUESTS_MAX, Result, Store, each};
-use bytes::Bytes;
+use crate::codec::Recipient;
+use crate::copy::{PartitionCopy, Uploader};
+use crate::file::BackupFile;
+use crate::holds::Holds;
+use crate::inventory::{Coverage, Gap};
+use crate::manifest::{BackupKind, Manifest, SavedCore, SavedLog, SavedPartition, Summary};
+use crate::needs::{Directory, Needs};
+use crate::nodes::Nodes;
+use crate::remote::{CORE, RemotePartition};
+use crate::sequence::Sequence;
+use crate::{COPIES_MAX, Error, LISTINGS_MAX, Progress, REQUESTS_MAX, RUNS_MAX, Result, Store, each};
 use futures_util::future::{Either, select};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
-use std::pin::pin;
-use std::time::Duration;
-use tidelog_client::{Client, LogInfo, LogState, Target};
-use tidelog_metadata::Core;
-use tidelog_protocol::{Bounds, Export, InvalidReason, RequestError, Start};
-use tidelog_types::{Control, Era, Fence, Monotonic, Offset, Offsets, PartitionId, RecordHeader, RecordKind};
+use std::pin::{Pin, pin};
+use tidelog_client::{Client, LogInfo, LogState};
+use tidelog_metadata::{Command, Core};
+use tidelog_types::{At, CursorName, PartitionId};
 
-/// A chunk ends with the read that brings it to this size.
-const CHUNK_BYTES: usize = 8 << 20;
-/// The bytes of one read. The node's appends wait while it verifies them.
-const READ_BYTES: u32 = 512 << 10;
-/// The most files of a partition that are being made or written.
-const WRITES_MAX: usize = 3;
-/// The most attempts at a snapshot whose leader changes, and at a cursor that retention overtakes.
-const ATTEMPTS_MAX: u32 = 8;
+/// The most rounds of the first three steps. Each takes in the partitions that were created during the one before.
+const ROUNDS_MAX: u32 = 4;
+/// The most earlier manifests that are searched for a complete one.
+const EARLIER_MAX: usize = 8;
+
+/// The options of a backup. The default takes a complete one that is not encrypted.
+#[derive(Clone, Debug, Default)]
+pub struct BackupOptions {
+    /// The most bytes to read in a second.
+    pub rate: Option<NonZeroU64>,
+    /// The names of the logs to leave out. The backup is then [partial](BackupKind::Partial).
+    pub skip: Vec<String>,
+    /// The public keys for which the files are encrypted.
+    pub recipients: Vec<Recipient>,
+    /// Whether the backup is [stale](BackupKind::Stale). It writes nothing to the cluster.
+    pub stale: bool,
+    /// Whether the cluster does not count it: trims go on waiting, and the age of its last backup stays.
+    pub copy_only: bool,
+}
 
 /// The result of a backup.
 #[derive(Clone, Debug, Serialize)]
@@ -41,398 +58,329 @@ pub struct BackupOutcome {
     pub summary: Summary,
     /// The bytes of the files that this call has written, without the manifest.
     pub new_bytes: u64,
-    /// The logs that were skipped, or were being deleted or restored, and are not in the backup.
+    /// The logs that were skipped, or were being created, deleted or restored, and are not in the backup.
     pub left_out: Vec<String>,
+    /// The records that were removed since the last backup, and are in none.
+    pub gaps: Vec<Gap>,
+    /// Sentences for the operator.
+    pub warnings: Vec<String>,
 }
 
-/// Takes a backup that has every record which was acknowledged before this call. `began_ms` is the time since 1970,
-/// `rate` the most bytes to read in a second, and `skipped` the names of the logs to leave out.
+/// Takes a backup. When `interrupted` ends, the call releases its holds and fails.
 ///
 /// # Errors
-/// If a partition or the store fails. There is no new backup then, but the next call uses the files of this one.
+/// If a partition or the store fails. The next call uses the files of this one.
 pub async fn create(
     client: &Client,
     store: &Store,
-    began_ms: u64,
-    rate: Option<NonZeroU64>,
-    skipped: &[String],
+    options: &BackupOptions,
     progress: &dyn Progress,
+    interrupted: Pin<&mut dyn Future<Output = ()>>,
 ) -> Result<BackupOutcome> {
-    let (holds, new_bytes, read_at) =
-        (BackupCursors::new(store.destination()), Cell::new(0), Cell::new(Monotonic(0)));
-    let backup = Backup { client, store, progress, holds, new_bytes, rate, read_at };
-    let created = match select(pin!(backup.run(began_ms, skipped)), pin!(backup.holds.renew(client))).await {
-        Either::Left((created, _)) => created,
+    let (recipients, rate, holds) = (&options.recipients, options.rate, &Holds::new(client));
+    let (run, new_bytes, read_at) = (Cell::default(), Cell::default(), Cell::default());
+    let uploader = &Uploader { client, store, progress, recipients, rate, run, new_bytes, read_at };
+    let runs = async {
+        let mut failure = Error::overtaken(store);
+        for _ in 0..RUNS_MAX {
+            let (nodes, sequence) = (Nodes::ask(client).await?, Sequence::read(store).await?);
+            uploader.run.set(sequence.next());
+            let (earlier, copies, lost, warnings) = Default::default();
+            match (Run { options, uploader, holds, nodes, sequence, earlier, copies, lost, warnings })
+                .run()
+                .await
+            {
+                Ok(Some(outcome)) => return Ok(outcome),
+                Ok(None) => {}
+                // An admin has passed a hold.
+                Err(error) if error.is_trimmed() => failure = error,
+                Err(error) => return Err(error),
+            }
+        }
+        Err(failure)
     };
-    backup.holds.release_all().await;
+    let created = match select(pin!(runs), select(pin!(holds.renew(client)), interrupted)).await {
+        Either::Left((created, _)) => created,
+        Either::Right(_) => Err(Error::Refused("the backup was interrupted".into())),
+    };
+    holds.release_all().await;
     created
 }
 
-struct Backup<'a> {
-    client: &'a Client,
-    store: &'a Store,
-    progress: &'a dyn Progress,
-    holds: BackupCursors,
-    new_bytes: Cell<u64>,
-    rate: Option<NonZeroU64>,
-    /// The time from which the rate allows the next read.
-    read_at: Cell<Monotonic>,
+/// One attempt at a backup.
+struct Run<'a> {
+    options: &'a BackupOptions,
+    uploader: &'a Uploader<'a>,
+    holds: &'a Holds,
+    nodes: Nodes,
+    sequence: Sequence<'a>,
+    /// The manifests from the last complete one on.
+    earlier: Vec<Manifest>,
+    copies: Copies<'a>,
+    /// The partitions of a stale backup that have no replica.
+    lost: BTreeSet<PartitionId>,
+    warnings: Vec<String>,
 }
 
-/// A partition whose missing records are held.
-struct HeldPartition {
-    remote: RemotePartition,
-    dir: String,
-    bounds: Bounds,
-    /// The chunks in the store whose records the partition still has, by their first offsets.
-    chunks: BTreeMap<Offset, Chunk>,
-    /// The snapshot of the last backup, if no record has followed it.
-    state: Option<SavedState>,
-    /// An estimate of the bytes to copy.
-    bytes: u64,
-}
+/// The partitions that were begun. That of a deleted log is `None`.
+#[derive(Default)]
+struct Copies<'a>(BTreeMap<PartitionId, Option<PartitionCopy<'a>>>);
 
-impl HeldPartition {
-    /// Returns the stored chunk with which the backup goes on at `next`. Only the first one may begin earlier.
-    fn chunk_at(&self, next: Offset, is_first: bool) -> Option<&Chunk> {
-        let before = self.chunks.range(if is_first { Offset::ZERO } else { next }..=next);
-        before.map(|(_, chunk)| chunk).rfind(|chunk| chunk.offsets.end > next)
-    }
-
-    fn first_missing(&self) -> Offset {
-        let first = self.chunk_at(self.bounds.start, true);
-        let stored = std::iter::successors(first, |chunk| self.chunk_at(chunk.offsets.end, false));
-        stored.last().map_or(self.bounds.start, |chunk| chunk.offsets.end)
-    }
-
-    /// Fails if the partition has gone on in another era, because it may then have lost records that are copied.
-    fn check_era(&self, era: Era) -> Result<()> {
-        let why = || format!("{} was recovered during the backup: run it again", self.remote.subject);
-        if era == self.bounds.era { Ok(()) } else { Err(Error::Refused(why())) }
+impl<'a> Copies<'a> {
+    async fn step(
+        &mut self,
+        at_once: usize,
+        step: impl AsyncFn(&mut PartitionCopy<'a>) -> Result<()>,
+    ) -> Result<()> {
+        let steps = self.0.values_mut().map(async |slot| {
+            if let Some(copy) = slot
+                && Error::unless_deleted(step(copy).await)?.is_none()
+            {
+                *slot = None;
+            }
+            Ok(())
+        });
+        each(at_once, steps).await.map(drop)
     }
 }
 
-impl Backup<'_> {
-    async fn run(&self, began_ms: u64, skipped: &[String]) -> Result<BackupOutcome> {
-        let last = self.store.numbers().await?.pop_last().unwrap_or(0);
-        let before = self.store.manifest_if_whole(last).await?;
-        let (core, taken) = self.read_core().await?;
-        let cluster = format!("{:08x}", taken.cluster);
-        // The newest backup of a destination is the one that is restored, so a new, empty cluster must not add one.
-        if let Some(Manifest { cluster, cluster_name, .. }) =
-            before.as_ref().filter(|it| it.cluster != cluster)
-        {
-            let destination = self.store.destination();
-            return Err(Error::Refused(format!(
-                "{destination} has the backups of another cluster, {cluster_name:?} ({cluster}): give this one a destination of its own"
-            )));
+impl Run<'_> {
+    /// Returns `None` if the run was overtaken.
+    async fn run(mut self) -> Result<Option<BackupOutcome>> {
+        let (began_ms, holds, mut source) =
+            (self.nodes.now_ms(), self.holds, RemotePartition::core(self.uploader.client));
+        if self.options.stale {
+            source = self.nodes.best_replica(&source, self.nodes.up.keys().copied()).await?.unwrap_or(source);
         }
-        let before: BTreeMap<_, _> =
-            before.iter().flat_map(Manifest::partitions).map(|it| (&it.dir, it)).collect();
-        let cluster_name = self.cluster_name(&core).await;
-        let is_served = |log: &&LogInfo| {
-            !skipped.contains(&log.name) && log.state != LogState::Deleting && !log.settings.is_restoring()
-        };
-        let (served, mut left_out): (Vec<_>, Vec<_>) = core.map().logs().partition(is_served);
-        if served.is_empty() && left_out.iter().any(|log| log.settings.is_restoring()) {
+        let (mut core, mut taken) = source.read_core().await?;
+        let cluster = format!("{:08x}", taken.cluster);
+        self.read_destination(&cluster).await?;
+        if core.map().logs().count() > 0 && core.map().logs().all(|log| log.settings.is_restoring()) {
             return Err(Error::Refused(
                 "the cluster is being restored: let `tidelog restore` end first".into(),
             ));
         }
-
-        let partitions = served
-            .iter()
-            .flat_map(|log| RemotePartition::all_of(self.client, log).zip(0u32..).map(|it| (log.id, it)));
-        let holding = partitions.map(async |(log, (remote, number))| {
-            let dir = format!("{cluster}/{log}/{number}");
-            unless_deleted(repeat(is_overtaken, || self.hold(&remote, &dir, before.get(&dir).copied())).await)
-        });
-        let held = each(REQUESTS_MAX, holding).await?;
-        self.progress.stage("copying", held.iter().flatten().map(|held| held.bytes).sum());
-        let saving = held.iter().map(async |held| match held {
-            Some(held) => {
-                let fed = core.map().held(held.remote.id).is_some_and(|it| it.machines.fed);
-                unless_deleted(self.save(held, fed).await)
+        for _ in 0..ROUNDS_MAX {
+            if !self.begin_partitions(&core, &cluster).await? {
+                break;
             }
-            None => Ok(None),
-        });
-        let (mut saved, mut logs) = (each(COPIES_MAX, saving).await?.into_iter(), Vec::new());
-        for log @ &LogInfo { replicas, settings, .. } in served {
-            let partitions = Vec::from_iter(saved.by_ref().take(log.partitions.len() as usize));
-            match partitions.into_iter().collect() {
-                Some(partitions) => {
-                    logs.push(SavedLog { name: log.name.clone(), replicas, settings, partitions })
-                }
-                None => left_out.push(log),
+            self.copies.step(REQUESTS_MAX, async |copy| copy.read_cursors(holds).await).await?;
+            (core, taken) = source.read_core().await?;
+        }
+        self.uploader
+            .progress
+            .stage("copying", self.copies.0.values().flatten().map(|it| it.missing_bytes).sum());
+        let is_fed = |partition| core.map().held(partition).is_some_and(|it| it.machines.fed);
+        self.copies.step(COPIES_MAX, async |copy| copy.copy_state(is_fed(copy.remote.id)).await).await?;
+        let fixed_ms = self.nodes.now_ms();
+        let read_end = async |copy: &mut PartitionCopy<'_>| {
+            copy.read_end().await?;
+            if !copy.lacks_records() {
+                drop(holds.release(copy.remote.id).await);
             }
-        }
-
-        let (keys, era) = (self.save_keys(&core, &cluster).await?, taken.generation.era());
-        let manifest =
-            Manifest { number: last.saturating_add(1), cluster, cluster_name, began_ms, era, keys, logs };
-        self.store.publish(&manifest).await?;
-        let left_out = left_out.into_iter().map(|log| log.name.clone()).collect();
-        Ok(BackupOutcome { summary: manifest.summary(), new_bytes: self.new_bytes.get(), left_out })
-    }
-
-    /// Returns a state of the core that has every acknowledged command, and the header of its pieces.
-    async fn read_core(&self) -> Result<(Core, RecordHeader)> {
-        let remote = RemotePartition::core(self.client);
-        let end = remote.read(Start::End, None, 1).await?.bounds.end;
-        let pieces: Vec<_> = repeat(is_lost, || remote.snapshot(end).try_collect()).await?;
-        let bytes = Vec::from_iter(pieces.iter().map(|(_, piece)| piece.payload())).concat();
-        let mut core = Core::default();
-        let other =
-            |error| Error::Refused(format!("{error}: take the backup with the version that the nodes run"));
-        core.restore(&mut &bytes[..]).map_err(other)?;
-        Ok((core, pieces[0].1.header))
-    }
-
-    /// Asks all nodes with replicas, because any may be down. The name is only for people, so a backup can do without it.
-    async fn cluster_name(&self, core: &Core) -> String {
-        let nodes = BTreeSet::from_iter(core.map().all().flat_map(|(_, held)| held.members.all()));
-        let ask = |node| self.client.status_from(Target::Node(node), PartitionId::CORE);
-        let mut answers = FuturesUnordered::from_iter(nodes.into_iter().map(ask));
-        while let Some(answer) = answers.next().await {
-            if let Some(status) = answer.ok().filter(|status| !status.cluster_name.is_empty()) {
-                return status.cluster_name;
-            }
-        }
-        String::new()
-    }
-
-    async fn save_keys(&self, core: &Core, cluster: &str) -> Result<BackupFile> {
-        let keys =
-            postcard::to_allocvec(&Vec::from_iter(core.unleased_keys())).expect("keys are lists of bytes");
-        let file = BackupFile::new(&format!("{cluster}/core/keys-{}", core.keys_version()), &keys);
-        if !self.store.files(&format!("{cluster}/core")).await?.contains(&file) {
-            self.write(&file, keys.into()).await?;
-        }
-        Ok(file)
-    }
-
-    async fn hold(
-        &self,
-        remote: &RemotePartition,
-        dir: &str,
-        before: Option<&SavedPartition>,
-    ) -> Result<HeldPartition> {
-        let files = self.store.files(dir).await?;
-        let first = remote.read(Start::First, None, 1).await?;
-        let bounds = Bounds { start: first.offsets.start, ..first.bounds };
-        // The last backup is of one history, so its last entry speaks for all of it.
-        let before = match before.and_then(|it| it.chunks.last()) {
-            Some(last) if has_chunk(remote, last, bounds).await? => before,
-            _ => None,
+            Ok(())
         };
-        let state = before.and_then(|it| it.state.clone());
-        let state =
-            state.filter(|it| it.end == bounds.end && it.pieces.iter().all(|piece| files.contains(piece)));
-        let chunks = shared_chunks(remote, &files, before, bounds).await?;
-        let held = HeldPartition { remote: remote.clone(), dir: dir.into(), bounds, chunks, state, bytes: 0 };
-        let missing = held.first_missing();
-        self.holds.hold(remote, missing).await?;
-        let cursors = remote.describe().await?.cursors;
-        Ok(HeldPartition {
-            bytes: cursors.iter().find(|it| it.offset == missing).map_or(0, |it| it.bytes),
-            ..held
-        })
-    }
+        self.copies.step(REQUESTS_MAX, read_end).await?;
+        self.copies.step(COPIES_MAX, async |copy| copy.copy_records(holds).await).await?;
 
-    /// `fed` says that the partition feeds a state machine. Its leader may not know that yet.
-    async fn save(&self, held: &HeldPartition, fed: bool) -> Result<SavedPartition> {
-        let remote = &held.remote;
-        let state = match &held.state {
-            Some(state) => Some(state.clone()),
-            None => repeat(is_lost, || self.save_state(held)).await?,
+        let (logs, left_out) = self.saved_logs(&core, &cluster);
+        let kind = match left_out.iter().any(|name| self.options.skip.contains(name)) {
+            _ if self.options.stale => BackupKind::Stale,
+            true => BackupKind::Partial,
+            false => BackupKind::Complete,
         };
-        if fed && state.is_none() && held.bounds.end > Offset::ZERO {
-            return Err(Error::Refused(format!(
-                "{} feeds a state machine, and its leader runs none: run the backup again",
-                remote.subject
-            )));
-        }
-        let mut now = remote.describe().await?;
-        held.check_era(now.bounds.era)?;
-        let bounds = Bounds { start: held.bounds.start, ..now.bounds };
-        now.cursors.retain(|cursor| !cursor.name.as_str().starts_with(holds::PREFIX));
-        let tokens = remote.export(bounds.end, Export::Tokens).await?;
-        let cursor_tokens = tokens
-            .iter()
-            .filter_map(|it| match it.header.control() {
-                Control::Cursor { name, token, .. } => Some((name.unpack(), token)),
-                _ => None,
-            })
-            .collect();
-        let tokens = tokens
-            .iter()
-            .filter_map(|it| it.header.fence())
-            .chain(now.writer_token.map(Fence::writer))
-            .collect();
-
-        let parts = stream::try_unfold(bounds.start, async |next| {
-            let (chunk, content) = match held.chunk_at(next, next == bounds.start) {
-                _ if next >= bounds.end => return Ok(None),
-                Some(stored) => (stored.clone(), None),
-                None => {
-                    let end = held.chunks.range(next..).next().map_or(bounds.end, |(first, _)| *first);
-                    self.read_chunk(held, Offsets { start: next, end })
-                        .await
-                        .map(|(it, bytes)| (it, Some(bytes)))?
-                }
-            };
-            let end = chunk.offsets.end;
-            self.holds.advance(remote.id, end);
-            Ok(Some(((chunk, content), end)))
-        });
-        let stored = parts.map_ok(async |(chunk, content): (Chunk, _)| match content {
-            Some(content) => self.write(&chunk.file, content).await.map(|()| chunk),
-            None => Ok(chunk),
-        });
-        let chunks = stored.try_buffered(WRITES_MAX).try_collect().await?;
-        self.holds.release(remote).await?;
-        let saved = SavedPartition {
-            dir: held.dir.clone(),
-            bounds,
-            tokens,
-            cursors: now.cursors,
-            cursor_tokens,
-            chunks,
-            state,
+        let mut manifest = Manifest {
+            number: 0,
+            after_prune: 0,
+            kind,
+            keys: self.save_core(&core, &cluster).await?,
+            cluster,
+            cluster_name: self.nodes.cluster_name(),
+            began_ms,
+            fixed_ms,
+            recipients: self.uploader.public_keys(),
+            era: taken.generation.era(),
+            logs,
         };
-        if saved.is_whole() { Ok(saved) } else { Err(remote.bad_answer()) }
-    }
-
-    /// Reads the data entries that have the first of the `wanted` records.
-    async fn read_chunk(&self, held: &HeldPartition, wanted: Offsets) -> Result<(Chunk, Bytes)> {
-        let remote = &held.remote;
-        let read = |from: Offset| remote.read(from.into(), Some(wanted.end), READ_BYTES);
-        let mut content = Vec::with_capacity(CHUNK_BYTES + READ_BYTES as usize);
-        let (mut ends, mut sent) = (None::<(Offset, RecordHeader)>, Some(read(wanted.start)));
-        'chunk: while let Some(answer) = sent {
-            let answer = answer.await?;
-            held.check_era(answer.bounds.era)?;
-            let (bytes, next) = (answer.records.iter().map(Bytes::len).sum::<usize>(), answer.offsets.end);
-            self.pace(bytes).await;
-            let goes_on =
-                next < wanted.end && content.len() + bytes < CHUNK_BYTES && !answer.offsets.is_empty();
-            sent = goes_on.then(|| read(next));
-            for entry in remote.entries(answer) {
-                let VerifiedEntry { header, bytes } = entry?;
-                match ends {
-                    _ if header.kind != RecordKind::Data => continue,
-                    Some((_, last)) if last.generation.era() != header.generation.era() => break 'chunk,
-                    Some((_, last)) if last.offsets().end != header.offset => return Err(remote.bad_answer()),
-                    _ => ends.get_or_insert((header.offset, header)).1 = header,
-                }
-                content.extend_from_slice(&bytes);
-            }
-        }
-        let (start, last) =
-            ends.filter(|(_, last)| last.offsets().end > wanted.start).ok_or_else(|| remote.bad_answer())?;
-        Ok((Chunk::new(&held.dir, start, &last, &content), content.into()))
-    }
-
-    /// Returns `None` if the partition has no state machine, or has never had a record.
-    async fn save_state(&self, held: &HeldPartition) -> Result<Option<SavedState>> {
-        if held.bounds.end == Offset::ZERO {
+        if !publish(&mut self.sequence, &mut manifest).await? {
             return Ok(None);
         }
-        let pieces = held.remote.snapshot(held.bounds.end).map_ok(
-            async |(number, VerifiedEntry { header, bytes })| {
-                self.pace(bytes.len()).await;
-                let file = BackupFile::new(
-                    &format!("{}/state-{}-{:016x}-{number}", held.dir, header.offset, header.index.0),
-                    &bytes,
-                );
-                self.write(&file, bytes).await.map(|()| (header, file))
-            },
-        );
-        match pieces.try_buffered(WRITES_MAX).try_collect::<(Vec<RecordHeader>, Vec<BackupFile>)>().await {
-            Ok((headers, pieces)) => {
-                Ok(Some(SavedState { end: headers[0].offset, time_ms: headers[0].timestamp.0, pieces }))
+        if let Err(error) = self.tell_cluster(&manifest).await {
+            self.warnings.push(format!("the backup is whole, but the cluster has not noted it: {error}"));
+        }
+        let mut coverage = Coverage::default();
+        self.earlier.iter().for_each(|earlier| _ = coverage.add(earlier));
+        self.warnings.extend(manifest.losses());
+        let (summary, gaps, new_bytes) =
+            (manifest.summary(), coverage.add(&manifest), self.uploader.new_bytes.get());
+        Ok(Some(BackupOutcome { summary, new_bytes, left_out, gaps, warnings: self.warnings }))
+    }
+
+    /// Checks that this backup belongs into the destination, and reads the earlier manifests.
+    async fn read_destination(&mut self, cluster: &str) -> Result<()> {
+        let store = self.sequence.store;
+        let refuse = |why: String| Err(Error::Refused(format!("{} has {why}", store.destination())));
+        // The newest backup of a destination is the one that is restored, so a new, empty cluster must not add one.
+        let owners = match self.sequence.cluster.clone() {
+            Some(owner) => [owner].into(),
+            None => store.clusters().await?,
+        };
+        if let Some(other) = owners.iter().find(|owner| *owner != cluster) {
+            return refuse(format!(
+                "the backups of another cluster ({other}): give this one a destination of its own"
+            ));
+        }
+        for &number in self.sequence.backups.iter().rev().take(EARLIER_MAX) {
+            match self.sequence.manifest(number).await? {
+                Ok(manifest) => self.earlier.insert(0, manifest),
+                Err(damage) => self.warnings.push(damage.to_string()),
             }
-            Err(error) if is_invalid(&error, InvalidReason::NoStateMachine) => Ok(None),
-            Err(error) => Err(error),
+            if self.earlier.first().is_some_and(|it| it.kind == BackupKind::Complete) {
+                break;
+            }
+        }
+        match self.earlier.last().filter(|it| !it.recipients.is_empty() && self.options.recipients.is_empty())
+        {
+            Some(last) => {
+                refuse(format!("encrypted backups: add --encrypt-to {}", last.recipients.join(",")))
+            }
+            None => self.uploader.encode(&[]).map(drop),
         }
     }
 
-    async fn write(&self, file: &BackupFile, content: Bytes) -> Result<()> {
-        self.store.put(file, content).await?;
-        self.new_bytes.update(|bytes| bytes + file.bytes());
-        self.progress.moved(file.bytes());
+    fn is_wanted(&self, log: &LogInfo) -> bool {
+        !self.options.skip.contains(&log.name)
+            && log.state != LogState::Deleting
+            && !log.settings.is_restoring()
+    }
+
+    /// Fixes the starts of the partitions that were not begun yet. Returns whether there were any.
+    async fn begin_partitions(&mut self, core: &Core, cluster: &str) -> Result<bool> {
+        let (map, recipients) = (core.map(), self.uploader.public_keys());
+        let earlier =
+            self.earlier.iter().filter(|it| it.recipients == recipients).flat_map(Manifest::partitions);
+        let before = BTreeMap::from_iter(earlier.filter(|it| !it.lost).map(|it| (&it.dir, it)));
+        let full = BTreeSet::from_iter(map.nodes().full());
+        let begin = async |mut remote: RemotePartition, dir: String| {
+            let members = Vec::from_iter(map.held(remote.id).into_iter().flat_map(|it| it.members.all()));
+            if self.options.stale {
+                let Some(replica) = self.nodes.best_replica(&remote, members.iter().copied()).await? else {
+                    return Ok(None);
+                };
+                remote = replica;
+            }
+            let (files, before) = (self.sequence.files(&dir).await?.0, before.get(&dir).copied());
+            let mut copy = PartitionCopy::begin(self.uploader, remote, dir, &files, before).await?;
+            // A full disk needs its reserve, and its trims.
+            if !self.options.stale && !members.iter().any(|node| full.contains(node)) {
+                copy.hold(self.holds).await?;
+            }
+            Ok(Some(copy))
+        };
+        let all = map.logs().filter(|log| self.is_wanted(log));
+        let all =
+            all.flat_map(|log| RemotePartition::all_of(self.uploader.client, log).zip(dirs(cluster, log)));
+        let new = all.filter(|(remote, _)| !self.copies.0.contains_key(&remote.id));
+        let begun =
+            new.map(async |(remote, dir)| Ok((remote.id, Error::unless_deleted(begin(remote, dir).await)?)));
+        let begun = each(LISTINGS_MAX, begun).await?;
+        let has_new = !begun.is_empty();
+        for (partition, copy) in begun {
+            self.lost.extend(matches!(copy, Some(None)).then_some(partition));
+            self.copies.0.insert(partition, copy.flatten());
+        }
+        Ok(has_new)
+    }
+
+    /// Returns the logs that were copied, and the names of the others.
+    fn saved_logs(&self, core: &Core, cluster: &str) -> (Vec<SavedLog>, Vec<String>) {
+        let (mut logs, mut left_out) = (Vec::new(), Vec::new());
+        for log @ &LogInfo { owner, replicas, settings, .. } in core.map().logs() {
+            let begun = log.partitions.iter().zip(dirs(cluster, log)).map_while(|(id, dir)| {
+                let lost =
+                    self.lost.contains(&id).then(|| SavedPartition { dir, lost: true, ..Default::default() });
+                Some(self.copies.0.get(&id)?.as_ref().map(|copy| copy.saved.clone()).or(lost))
+            });
+            match begun.collect::<Option<Vec<_>>>().filter(|begun| self.is_wanted(log) && !begun.is_empty()) {
+                Some(partitions) => {
+                    logs.push(SavedLog { name: log.name.clone(), owner, replicas, settings, partitions })
+                }
+                None => left_out.push(log.name.clone()),
+            }
+        }
+        (logs, left_out)
+    }
+
+    async fn save_core(&self, core: &Core, cluster: &str) -> Result<BackupFile> {
+        let keys =
+            core.unleased_keys().map(|(key, value, owner)| (key.into(), (value.into(), owner))).collect();
+        let saved = SavedCore { keys, accounts: core.map().access().accounts().cloned().collect() };
+        let encoded =
+            self.uploader.encode(&postcard::to_allocvec(&saved).expect("keys are lists of bytes"))?;
+        if let Some(Manifest { keys, .. }) = self.earlier.last().filter(|last| last.keys.has(&encoded.bytes))
+            && self
+                .sequence
+                .store
+                .read(&keys.0, keys.bytes())
+                .await
+                .is_ok_and(|stored| stored == encoded.bytes)
+        {
+            return Ok(keys.clone());
+        }
+        self.uploader.write(&format!("{cluster}/core/keys"), encoded).await
+    }
+
+    /// Releases the records that have waited for this backup, and notes its time.
+    async fn tell_cluster(&mut self, manifest: &Manifest) -> Result<()> {
+        if self.options.stale || self.options.copy_only {
+            return Ok(());
+        }
+        let name: CursorName = CursorName::NEXT_BACKUP.parse().expect("the name is valid");
+        let release = async |PartitionCopy { remote, saved, .. }: &mut PartitionCopy<'_>| {
+            let waits = |it: &tidelog_protocol::Cursor| it.name == name && it.offset < saved.bounds.end;
+            // The cursor may have been deleted or moved since it was saved.
+            if saved.cursors.iter().any(waits) && remote.cursors().await?.iter().any(waits) {
+                remote.set_cursor(name, At::new(saved.bounds.end, saved.bounds.era), None).await?;
+            }
+            Ok(())
+        };
+        self.copies.step(REQUESTS_MAX, release).await?;
+        if manifest.kind == BackupKind::Complete {
+            let core = self.uploader.client.consistent_core();
+            core.outcome(Command::BackedUp { began_ms: manifest.began_ms }).await.map_err(Error::of(CORE))?;
+        }
         Ok(())
     }
-
-    /// Waits until the rate allows for the bytes that were just read.
-    async fn pace(&self, bytes: usize) {
-        let (Some(rate), cluster) = (self.rate, self.client.cluster()) else { return };
-        let (clock, share) =
-            (cluster.backend().clock(), Duration::from_secs_f64(bytes as f64 / rate.get() as f64));
-        self.read_at.update(|at| at.after(share).max(clock.now()));
-        clock.sleep(self.read_at.get().since(clock.now())).await;
-    }
 }
 
-/// Whether the partition has the last entry of a chunk, and so the history that leads to it. A recovery or an older copy of a
-/// data directory may have given its offsets to new records, the latter even within one era.
-async fn has_chunk(remote: &RemotePartition, chunk: &Chunk, bounds: Bounds) -> Result<bool> {
-    let end = chunk.offsets.end;
-    if end <= bounds.start || end > bounds.end {
-        return Ok(false);
-    }
-    let entry =
-        remote.entries(remote.read(Offset(end.0 - 1).into(), Some(end), 1).await?).next().transpose()?;
-    Ok(entry.is_some_and(|entry| chunk.ends_with(&entry.header)))
+/// The directories of a log's partitions.
+fn dirs(cluster: &str, log: &LogInfo) -> impl Iterator<Item = String> {
+    (0u32..).map(move |number| format!("{cluster}/{}/{number}", log.id))
 }
 
-/// Returns the longest chunk at each offset among those that are part of the partition, as those of `checked` are.
-async fn shared_chunks(
-    remote: &RemotePartition,
-    files: &BTreeSet<BackupFile>,
-    checked: Option<&SavedPartition>,
-    bounds: Bounds,
-) -> Result<BTreeMap<Offset, Chunk>> {
-    let checked = BTreeSet::from_iter(checked.iter().flat_map(|it| &it.chunks).map(|chunk| &chunk.file));
-    let mut chunks = Vec::new();
-    for chunk in files.iter().filter_map(Chunk::of).filter(|chunk| chunk.offsets.end > bounds.start) {
-        if checked.contains(&chunk.file) || has_chunk(remote, &chunk, bounds).await? {
-            chunks.push(chunk);
+/// Gives the manifest the next number, and writes it. Returns false if the backup must be taken again: another one has ended
+/// first, and may be newer, or a prune has condemned one of its files.
+async fn publish(sequence: &mut Sequence<'_>, manifest: &mut Manifest) -> Result<bool> {
+    let (first, mut needs) = (sequence.next(), Needs::default());
+    needs.add(manifest);
+    for _ in 0..RUNS_MAX {
+        (manifest.number, manifest.after_prune) = (sequence.next(), sequence.prune.number);
+        if !manifest.is_possible() {
+            return Err(Error::Refused(
+                "the answers of the nodes contradict each other: run the backup again".into(),
+            ));
+        } else if sequence.append(manifest).await? {
+            return Ok(true);
+        }
+        let lacks_files = needs.0.iter().map(async |(dir, needs)| {
+            Ok(Directory::new(dir, needs, &sequence.files(dir).await?.0)
+                .missing(sequence.store)
+                .next()
+                .is_some())
+        });
+        if sequence.backups.last() >= Some(&first) || each(LISTINGS_MAX, lacks_files).await?.contains(&true) {
+            break;
         }
     }
-    chunks.sort_by_key(|chunk| chunk.offsets.end);
-    Ok(chunks.into_iter().map(|chunk| (chunk.offsets.start, chunk)).collect())
-}
-
-async fn repeat<T, F: Future<Output = Result<T>>>(
-    is_retryable: fn(&Error) -> bool,
-    attempt: impl Fn() -> F,
-) -> Result<T> {
-    for _ in 1..ATTEMPTS_MAX {
-        match attempt().await {
-            Err(error) if is_retryable(&error) => {}
-            ended => return ended,
-        }
-    }
-    attempt().await
-}
-
-fn is_invalid(error: &Error, expected: InvalidReason) -> bool {
-    matches!(error.refusal(), Some(RequestError::Invalid { reason, .. }) if *reason == expected)
-}
-
-/// Whether a node no longer has the snapshot that was being read.
-fn is_lost(error: &Error) -> bool {
-    is_invalid(error, InvalidReason::Other)
-}
-
-fn is_overtaken(error: &Error) -> bool {
-    matches!(error.refusal(), Some(RequestError::Truncated { .. }))
-}
-
-fn unless_deleted<T>(result: Result<T>) -> Result<Option<T>> {
-    match result {
-        Err(error) if error.refusal() == Some(&RequestError::LogDeleted) => Ok(None),
-        result => result.map(Some),
-    }
+    Ok(false)
 }

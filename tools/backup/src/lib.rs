@@ -2,45 +2,65 @@
 //!
 //! | Module | Content |
 //! |---|---|
-//! | `store`, `manifest` | the files of a destination with backups; the list of one backup's files |
-//! | `remote` | the requests to a partition |
-//! | `create`, `holds` | taking a backup; the cursors that keep its records meanwhile |
-//! | `verify` | checking files |
-//! | `plan`, `restore` | the part of a backup that is restored; its import |
+//! | `file`, `codec`, `store` | the names of files; their compression and encryption; the requests to a destination |
+//! | `chain`, `manifest` | the chunks that lead to a partition's end; the description of one backup |
+//! | `sequence`, `needs` | the order of a destination's backups and prunes; the files that backups need |
+//! | `remote`, `nodes` | the requests to a partition; the nodes that answer, and their time |
+//! | `create`, `copy`, `holds` | taking a backup; one partition of it; the cursors that keep its records meanwhile |
+//! | `inventory`, `prune` | listing and verifying backups; removing them |
+//! | `plan`, `preflight`, `restore` | the records that are restored; the checks before any change; the import |
 //!
 //! - **Guarantees.** A backup exists only when all of its files do. A restore changes nothing before it has verified them.
-//!   Both go on where they were interrupted when they are called again.
-//! - **Not known here.** Nodes, shards and WALs: this crate is a client. It takes its time from the client, so it also runs
+//!   Every call can be killed at any point, and goes on when it is made again.
+//! - **Not known here.** Shards and WALs: this crate is a client. It takes its time from the client, so it also runs
 //!   in a simulated cluster. Only a directory and S3 need [`block_on`].
 //!
 //! `docs/design/backup.md` gives the reasons, and `docs/formats/backup.md` the bytes.
 
+mod chain;
+mod codec;
+mod copy;
 mod create;
 mod error;
+mod file;
 mod holds;
+mod inventory;
 mod manifest;
+mod needs;
+mod nodes;
 mod plan;
+mod preflight;
+mod prune;
 mod remote;
 mod restore;
+mod sequence;
 mod store;
-mod verify;
 
-pub use create::{BackupOutcome, create};
+pub use codec::{Identities, Recipient};
+pub use create::{BackupOptions, BackupOutcome, create};
 pub use error::Error;
-pub use manifest::Summary;
-pub use plan::Selection;
-pub use restore::{RestoreOutcome, RestoredLog, restore};
+pub use inventory::{Gap, ListedBackup, Span, list, verify};
+pub use manifest::{BackupKind, Summary};
+pub use plan::RestoreOptions;
+pub use preflight::NodeSpace;
+pub use prune::{PruneOptions, PruneOutcome, prune};
+pub use restore::{RestoreOutcome, RestoredLog, abort_restore, restore};
 pub use store::{Store, block_on};
-pub use verify::{VerifyOutcome, list, verify};
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::future::LocalBoxFuture;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use std::time::Duration;
 
 type Result<T> = std::result::Result<T, Error>;
 
 /// The most partitions or files whose bytes are on their way.
 const COPIES_MAX: usize = 4;
-/// The most small requests that are on their way.
+/// The most listings or deletions that are on their way.
+const LISTINGS_MAX: usize = 32;
+/// The most small requests to the cluster that are on their way.
 const REQUESTS_MAX: usize = 256;
+/// The most runs of a backup or a prune that others overtake.
+const RUNS_MAX: u32 = 8;
 
 /// The receiver of a long call's progress.
 pub trait Progress {
@@ -50,13 +70,28 @@ pub trait Progress {
     fn moved(&self, bytes: u64);
 }
 
+/// The pauses between the attempts during an outage. They add up to two minutes.
+fn pauses() -> impl Iterator<Item = Duration> {
+    (0..36).map(|attempt| Duration::from_millis(4000.min(50 << attempt)))
+}
+
 /// Runs up to `at_once` tasks at a time, until one fails. Returns their results in the order of the tasks.
 async fn each<T>(
     at_once: usize,
     tasks: impl Iterator<Item = impl Future<Output = Result<T>>>,
 ) -> Result<Vec<T>> {
-    let numbered = tasks.enumerate().map(async |(number, task)| task.await.map(|result| (number, result)));
-    let mut results: Vec<_> = stream::iter(numbered).buffer_unordered(at_once).try_collect().await?;
-    results.sort_unstable_by_key(|(number, _)| *number);
-    Ok(results.into_iter().map(|(_, result)| result).collect())
+    /// It has no type parameter, so it is compiled once.
+    async fn run(
+        at_once: usize,
+        tasks: &mut dyn Iterator<Item = LocalBoxFuture<'_, Result<()>>>,
+    ) -> Result<()> {
+        stream::iter(tasks).buffer_unordered(at_once).try_collect().await
+    }
+    let results = &std::cell::RefCell::new(Vec::new());
+    let mut tasks = tasks.enumerate().map(|(number, task)| {
+        results.borrow_mut().push(None);
+        async move { task.await.map(|result| results.borrow_mut()[number] = Some(result)) }.boxed_local()
+    });
+    run(at_once, &mut tasks).await?;
+    Ok(results.take().into_iter().flatten().collect())
 }

@@ -1,42 +1,76 @@
-//! The part of a backup that a restore imports, and the entries that do it. Nothing here reaches a cluster.
+//! The records that a restore imports, and the entries that do it. Nothing here reaches a cluster.
+//!
+//! A restore up to a time takes two backups. The *base* is the last one before that time, and gives starts, cursors, keys and
+//! states. The first one after it gives the records since then, and the tokens and accounts.
 
-use crate::manifest::{BackupFile, Manifest, SavedLog, SavedPartition, SavedState};
-use crate::{COPIES_MAX, Error, Result, Store, each};
+use crate::chain::Chains;
+use crate::file::{BackupFile, Chunk, Link};
+use crate::manifest::{BackupKind, Manifest, SavedCore, SavedLog, SavedPartition, SavedState};
+use crate::sequence::Sequence;
+use crate::{COPIES_MAX, Error, Result, Store, each, needs};
 use bytes::Bytes;
-use std::collections::BTreeMap;
 use std::time::Duration;
+use tidelog_metadata::LogSpec;
 use tidelog_types::record::in_pieces;
 use tidelog_types::{
-    Control, Era, Import, Index, LogId, Offset, Offsets, RecordHeader, ReplicatedMs, checksum,
+    Control, Era, Import, Index, LogId, LogSettings, Offset, Offsets, PrincipalId, RecordHeader,
+    ReplicatedMs, Suspended,
 };
 
 /// The most bytes and entries of one request, unless its only entry is larger.
 const RUN_BYTES_MAX: usize = 512 << 10;
 const RUN_ENTRIES_MAX: usize = 1024;
+/// The most trimmed records that one entry stands for, and its bytes.
+const GAP_RECORDS: u64 = u32::MAX as u64;
+const GAP_BYTES: u64 = 128;
 
-/// The part of a destination's backups that is to be restored. The default is all of the newest one.
+/// The options of a restore. The default restores all of the newest complete backup.
 #[derive(Clone, Debug, Default)]
-pub struct Selection {
+pub struct RestoreOptions {
     /// The number of the backup.
     pub backup: Option<u64>,
     /// The name of one log in the backup, and the name that it is to get.
     pub log: Option<(String, String)>,
     /// The time of the newest record to restore.
     pub until: Option<ReplicatedMs>,
+    /// Whether records of that time may be missing. Each affected partition gets a warning.
+    pub allow_gaps: bool,
+    /// Whether records from the future get the present time.
+    pub clamp_times: bool,
+    /// Whether the restore begins although the disks seem too small.
+    pub ignore_space: bool,
+    /// Whether the restore ends after its checks.
+    pub dry_run: bool,
 }
 
-pub(crate) struct LogPlan<'a> {
-    pub(crate) saved: &'a SavedLog,
-    pub(crate) name: &'a str,
-    pub(crate) partitions: Vec<PartitionPlan<'a>>,
+pub(crate) struct Plan {
+    pub(crate) backup: u64,
+    pub(crate) base: Option<u64>,
+    /// The era of the original core.
+    pub(crate) era: Era,
+    /// `None` for the restore of one log.
+    pub(crate) core: Option<SavedCore>,
+    pub(crate) logs: Vec<LogPlan>,
+    pub(crate) warnings: Vec<String>,
+}
+
+pub(crate) struct LogPlan {
+    pub(crate) name: String,
+    pub(crate) owner: PrincipalId,
+    /// Its shape during the restore.
+    pub(crate) spec: LogSpec,
+    pub(crate) partitions: Vec<PartitionPlan>,
     /// The upper half of the new log's id. A repeated restore knows its own log by it.
     mark: u64,
 }
 
-pub(crate) struct PartitionPlan<'a> {
-    saved: &'a SavedPartition,
-    pub(crate) end: Offset,
-    state: Option<SavedState>,
+pub(crate) struct PartitionPlan {
+    /// The partition as it is to be.
+    pub(crate) saved: SavedPartition,
+    /// They follow each other without a gap, from the start or an earlier offset to the end or a later one.
+    pub(crate) chunks: Vec<Chunk>,
+    /// The reason why it may lack records that it had at the wanted time.
+    gap: Option<String>,
 }
 
 /// The import of those entries of a file that lie within `offsets`, in `era` or a later one.
@@ -46,41 +80,260 @@ pub(crate) struct ImportStep<'a> {
     pub(crate) era: Era,
 }
 
-impl<'a> LogPlan<'a> {
-    pub(crate) async fn all(
-        store: &Store,
-        manifest: &'a Manifest,
-        selection: &'a Selection,
-    ) -> Result<Vec<LogPlan<'a>>> {
-        let mut logs = Vec::new();
-        for saved in &manifest.logs {
-            let name = match &selection.log {
-                Some((wanted, _)) if *wanted != saved.name => continue,
-                Some((_, name)) => name,
-                None => &saved.name,
+pub(crate) fn iso_time(ms: u64) -> String {
+    let time = chrono::DateTime::from_timestamp_millis(ms.cast_signed()).unwrap_or_default();
+    time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true)
+}
+
+impl Plan {
+    pub(crate) async fn new(store: &Store, options: &RestoreOptions) -> Result<Plan> {
+        let sequence = Sequence::read(store).await?;
+        let (manifest, base) = choose_backups(&sequence, options).await?;
+        let planner = Planner { sequence, options, manifest: &manifest, base: base.as_ref() };
+        let (backup, (logs, gaps)) = (manifest.number, planner.logs().await?);
+        if let Some(gap) = gaps.first().filter(|_| !options.allow_gaps) {
+            let more = if gaps.len() > 1 {
+                format!(", and there are {} more gaps", gaps.len() - 1)
+            } else {
+                String::new()
             };
-            let cuts = saved.partitions.iter().map(|it| PartitionPlan::new(store, it, selection.until));
-            logs.push(LogPlan { saved, name, partitions: each(COPIES_MAX, cuts).await?, mark: 0 });
-        }
-        if let Some((name, _)) = selection.log.as_ref().filter(|_| logs.is_empty()) {
-            let number = manifest.number;
+            let whole = base.as_ref().map_or(backup, |base| base.number);
             return Err(Error::Refused(format!(
-                "backup {number} has no log {name}: `tidelog backup list` shows its logs"
+                "{gap}{more}. Nothing was changed. Use --backup {whole} without --until, or accept the loss with --allow-gaps"
+            )));
+        } else if let Some((name, _)) = options.log.as_ref().filter(|_| logs.is_empty()) {
+            return Err(Error::Refused(format!(
+                "backup {backup} has no log {name}: `tidelog backup list` shows its logs"
             )));
         }
-        if let Some(until) = selection.until {
-            choose_states(store, manifest.number, until, &mut logs).await?;
+        let mut core = None;
+        if options.log.is_none() {
+            let core = core.insert(manifest.core(store).await?);
+            if let Some(base) = &base {
+                core.keys = base.core(store).await?.keys;
+            }
         }
-        let backup = u64::from(checksum(&manifest.encode()));
-        for log in &mut logs {
-            let parts = Vec::from_iter(log.partitions.iter().map(|it| (&it.saved.dir, it.end, &it.state)));
-            let parts = postcard::to_allocvec(&(selection.log.is_some(), parts))
-                .expect("these are numbers and texts");
-            log.mark = backup << 32 | u64::from(checksum(&parts));
-        }
-        Ok(logs)
+        let is_skipped = options.backup.is_none()
+            && options.until.is_none()
+            && planner.sequence.backups.last() > Some(&backup);
+        let remarks = [
+            (
+                manifest.kind == BackupKind::Partial && core.is_some(),
+                "is partial: it lacks the logs that were skipped",
+            ),
+            (manifest.kind == BackupKind::Stale, "is stale: it may lack acknowledged records"),
+            (is_skipped, "is the newest complete one. Later ones are partial or stale, and need --backup"),
+            (
+                manifest.is_of_0_1() && core.is_some(),
+                "is of version 0.1, which saved no rights, quotas or revocations",
+            ),
+            (
+                options.until.is_some() && base.is_none(),
+                "has no backup before that time, so the keys, cursors and trims are those of its own, later time",
+            ),
+        ];
+        let remarks = remarks
+            .into_iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, it)| format!("backup {backup} {it}"));
+        let warnings = remarks.chain(manifest.losses()).chain(gaps).collect();
+        Ok(Plan { backup, base: base.map(|base| base.number), era: manifest.era, core, logs, warnings })
     }
 
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = &PartitionPlan> {
+        self.logs.iter().flat_map(|log| &log.partitions)
+    }
+}
+
+/// Returns the backup with the last records, and the base.
+async fn choose_backups(
+    sequence: &Sequence<'_>,
+    options: &RestoreOptions,
+) -> Result<(Manifest, Option<Manifest>)> {
+    let mut newest = None;
+    for number in sequence.select(options.backup)?.into_iter().rev() {
+        let manifest = sequence.manifest(number).await??;
+        if options.backup.is_some() || manifest.kind == BackupKind::Complete {
+            newest = Some(manifest);
+            break;
+        }
+    }
+    let none = "has only partial or stale backups: name one with --backup";
+    let mut chosen =
+        newest.ok_or_else(|| Error::Refused(format!("{} {none}", sequence.store.destination())))?;
+    let Some(ReplicatedMs(until)) = options.until else { return Ok((chosen, None)) };
+    if chosen.began_ms < until {
+        let (number, time) = (chosen.number, iso_time(chosen.began_ms));
+        return Err(Error::Refused(format!(
+            "backup {number} has all records only up to {time}. Choose an earlier time, leave --until out, or take a backup first"
+        )));
+    }
+    for &number in sequence.backups.range(..chosen.number).rev() {
+        match sequence.manifest(number).await?.ok().filter(|it| it.kind == BackupKind::Complete) {
+            Some(earlier) if earlier.began_ms >= until && options.backup.is_none() => chosen = earlier,
+            Some(earlier) if earlier.fixed_ms.max(earlier.began_ms) <= until => {
+                return Ok((chosen, Some(earlier)));
+            }
+            _ => {}
+        }
+    }
+    Ok((chosen, None))
+}
+
+struct Planner<'a> {
+    sequence: Sequence<'a>,
+    options: &'a RestoreOptions,
+    manifest: &'a Manifest,
+    base: Option<&'a Manifest>,
+}
+
+impl Planner<'_> {
+    /// Returns the logs, and a sentence for each gap.
+    async fn logs(&self) -> Result<(Vec<LogPlan>, Vec<String>)> {
+        let is_wanted = |log: &&SavedLog| self.options.log.as_ref().is_none_or(|(name, _)| *name == log.name);
+        let earlier = self.base.into_iter().flat_map(|base| &base.logs).filter(is_wanted);
+        let mut earlier =
+            std::collections::BTreeMap::from_iter(earlier.map(|log| (&log.partitions[0].dir, log)));
+        let (mut logs, mut gaps) = (Vec::new(), Vec::new());
+        for log in self.manifest.logs.iter().filter(is_wanted) {
+            let before = earlier.remove(&log.partitions[0].dir);
+            let plans =
+                log.partitions.iter().enumerate().map(async |(number, saved)| match self.options.until {
+                    Some(until) => {
+                        self.up_to(until, &log.name, saved, before.and_then(|it| it.partitions.get(number)))
+                            .await
+                    }
+                    None => self.whole(saved, saved.bounds.start).await,
+                });
+            let plans = each(COPIES_MAX, plans).await?;
+            let found = plans.iter().enumerate().filter_map(|(number, it)| Some((number, it.gap.as_ref()?)));
+            gaps.extend(
+                found.map(|(number, gap)| format!("partition {number} of the log {} {gap}", log.name)),
+            );
+            logs.push(self.log(log, plans));
+        }
+        for log in earlier.into_values() {
+            let plans = log.partitions.iter().map(|saved| self.whole(saved, saved.bounds.start));
+            let plan = self.log(log, each(COPIES_MAX, plans).await?);
+            // A successor with a record shows that the log was deleted before that time.
+            logs.retain(|it: &LogPlan| {
+                it.name != plan.name || it.partitions.iter().any(|it| !it.offsets().is_empty())
+            });
+            if logs.iter().all(|it| it.name != plan.name) {
+                let (name, later) = (&log.name, self.manifest.number);
+                gaps.push(format!(
+                    "the log {name} is not in backup {later}, so its last records are in no backup"
+                ));
+                logs.push(plan);
+            }
+        }
+        Ok((logs, gaps))
+    }
+
+    fn log(&self, saved: &SavedLog, partitions: Vec<PartitionPlan>) -> LogPlan {
+        let name = self.options.log.as_ref().map_or(&saved.name, |(_, name)| name).clone();
+        let parts = Vec::from_iter(partitions.iter().map(|it| &it.saved));
+        let all = serde_json::to_vec(&(self.manifest.began_ms, self.options.log.is_some(), parts));
+        let mark = twox_hash::XxHash64::oneshot(0, &all.expect("these are numbers and texts"));
+        let settings = LogSettings { suspended: Suspended::Everything, ..saved.settings };
+        let spec = LogSpec { partitions: partitions.len() as u32, replicas: Some(saved.replicas), settings };
+        // An operator's copy does not count for the owner's quota.
+        let owner = if name == saved.name { saved.owner } else { PrincipalId::NONE };
+        LogPlan { name, owner, spec, partitions, mark }
+    }
+
+    /// Plans a partition as it was saved. Its chunks lead back towards `floor`.
+    async fn whole(&self, saved: &SavedPartition, floor: Offset) -> Result<PartitionPlan> {
+        let mut chunks = saved.listed_chunks();
+        if chunks.is_empty() && !self.manifest.is_of_0_1() {
+            chunks.extend(
+                Chains::new(&self.sequence.files(&saved.dir).await?.0).back_from(saved.tip(), floor).cloned(),
+            );
+            chunks.reverse();
+        }
+        let plan = PartitionPlan { saved: saved.clone(), chunks, gap: None };
+        if plan.first() > saved.bounds.start {
+            return Err(needs::broken(self.sequence.store, &saved.dir, plan.first()));
+        }
+        Ok(plan)
+    }
+
+    /// Plans a partition as it was at a time. `before` is its part of the base.
+    async fn up_to(
+        &self,
+        until: ReplicatedMs,
+        log: &str,
+        saved: &SavedPartition,
+        before: Option<&SavedPartition>,
+    ) -> Result<PartitionPlan> {
+        let created = SavedPartition::default();
+        let then = before.or(self.base.map(|_| &created)).unwrap_or(saved);
+        let start = then.bounds.start.min(saved.bounds.start);
+        let mut plan = self.whole(saved, start).await?;
+        let (first, mut end) = (plan.first(), saved.bounds.end);
+        if let Some(chunk) = plan.chunks.iter().find(|chunk| chunk.time_ms > until.0) {
+            let headers = self.sequence.store.headers(&chunk.file).await?;
+            end = headers.iter().find(|it| it.timestamp > until).map_or(end, |later| later.offset);
+        }
+        let gap = match before {
+            _ if first > start => {
+                Some(format!("has no backup that leads from the offset {start} to {first}"))
+            }
+            _ if end < start || end == start && start > Offset::ZERO && self.base.is_none() => {
+                Some(format!("has no backup of its records of that time, which lie below the offset {start}"))
+            }
+            Some(before) if !self.continues(before, &plan).await? => {
+                Some("has lost records between the backups before and after that time".into())
+            }
+            _ => None,
+        };
+        let states =
+            [saved.state.as_ref().filter(|_| first < end), then.state.as_ref().filter(|_| gap.is_none())];
+        let state = states.into_iter().flatten().find(|state| (first..=end).contains(&state.end)).cloned();
+        let lacks_state = saved.state.is_some() && state.is_none() && first > Offset::ZERO;
+        if let Some(before) =
+            before.filter(|it| gap.is_some() && (lacks_state || end <= first.max(it.bounds.end)))
+        {
+            plan = self.whole(before, before.bounds.start).await?;
+            plan.saved.tokens.clone_from(&saved.tokens);
+        } else if lacks_state {
+            return Err(Error::Refused(format!(
+                "the log {log} has a state machine, and no snapshot from before that time leads to its records. Nothing was changed. Choose a later time, or leave --until out"
+            )));
+        } else {
+            let SavedPartition { bounds, cursors, .. } = &mut plan.saved;
+            bounds.sealed = then.bounds.sealed && end == bounds.end;
+            (bounds.start, bounds.end) = (start.clamp(first, end), end);
+            // A cursor that was made after the base may have been anywhere.
+            cursors.retain(|later| then.cursors.iter().all(|it| it.name != later.name));
+            cursors.iter_mut().for_each(|later| later.offset = start);
+            cursors.splice(..0, then.cursors.iter().copied());
+            cursors.truncate(tidelog_types::limits::CURSORS_MAX);
+            plan.saved.state = state;
+        }
+        Ok(PartitionPlan { gap, ..plan })
+    }
+
+    /// Whether the chunks of a plan continue the history of the base.
+    async fn continues(&self, before: &SavedPartition, plan: &PartitionPlan) -> Result<bool> {
+        let (end, recipients) = (before.bounds.end, self.base.map_or(&[][..], |base| &base.recipients));
+        Ok(match plan.chunks.iter().find(|chunk| chunk.offsets.end >= end) {
+            _ if end <= plan.first() => end == Offset::ZERO || before.bounds.era == plan.era(),
+            Some(chunk) if self.manifest.is_of_0_1() => before.listed_files().any(|file| *file == chunk.file),
+            Some(chunk) if chunk.last == before.last => true,
+            Some(chunk) => self
+                .sequence
+                .store
+                .headers(&chunk.file)
+                .await?
+                .iter()
+                .any(|it| Link::of(it, recipients) == before.last),
+            None => false,
+        })
+    }
+}
+
+impl LogPlan {
     /// An id for the new log. The core refuses that of a deleted log, so a part of it is random.
     pub(crate) fn id(&self, random: u64) -> LogId {
         LogId(u128::from(self.mark) << 64 | u128::from(random))
@@ -91,70 +344,15 @@ impl<'a> LogPlan<'a> {
     }
 }
 
-/// Gives each partition with a state machine the newest snapshot that has no record after `until`. Without one, the state
-/// machine needs the log from its first record on.
-async fn choose_states(
-    store: &Store,
-    backup: u64,
-    until: ReplicatedMs,
-    logs: &mut [LogPlan<'_>],
-) -> Result<()> {
-    let partitions =
-        logs.iter_mut().flat_map(|log| log.partitions.iter_mut().map(|it| (&log.saved.name, it)));
-    let mut open = BTreeMap::new();
-    for (log, plan) in partitions {
-        if plan.state.take().is_some() {
-            open.insert(&plan.saved.dir, (log, plan));
-        }
-    }
-    let mut numbers = store.numbers().await?.into_iter().rev().filter(|number| *number <= backup);
-    while let Some(number) = numbers.next().filter(|_| !open.is_empty()) {
-        for earlier in store.manifest_if_whole(number).await?.iter().flat_map(Manifest::partitions) {
-            let (Some(state), Some((_, plan))) = (&earlier.state, open.get_mut(&earlier.dir)) else {
-                continue;
-            };
-            // Without a restored record, the offsets do not tell whether the state is older than the cut.
-            let is_older =
-                state.end <= plan.end && (plan.saved.first() < plan.end || state.time_ms <= until.0);
-            let last = earlier.chunks.last().filter(|last| last.offsets.end > plan.saved.first());
-            let is_shared = last.is_none_or(|last| plan.saved.chunks.iter().any(|it| it.file == last.file));
-            if is_older
-                && is_shared
-                && state.end >= plan.saved.first()
-                && earlier.bounds.era == plan.saved.bounds.era
-            {
-                plan.state = Some(state.clone());
-                open.remove(&earlier.dir);
-            }
-        }
-    }
-    open.values().find(|(_, plan)| plan.saved.first() > Offset::ZERO).map_or(Ok(()), |(log, _)| {
-        Err(Error::Refused(format!(
-            "the log {log} has a state machine, and no snapshot from before that time leads to the records of backup {backup}. Nothing was changed. Choose a later time, or an earlier backup with --backup"
-        )))
-    })
-}
-
-impl<'a> PartitionPlan<'a> {
-    async fn new(
-        store: &Store,
-        saved: &'a SavedPartition,
-        until: Option<ReplicatedMs>,
-    ) -> Result<PartitionPlan<'a>> {
-        let mut end = saved.bounds.end;
-        if let Some(until) = until
-            && let Some(chunk) = saved.chunks.iter().find(|chunk| chunk.time_ms > until.0)
-        {
-            let content = [store.get(&chunk.file).await?];
-            let later = in_pieces(&content).flatten().find(|(header, ..)| header.timestamp > until);
-            end = later.ok_or_else(|| store.damaged(&chunk.file.0, "lacks its last entry"))?.0.offset;
-        }
-        Ok(PartitionPlan { saved, end, state: saved.state.clone() })
+impl PartitionPlan {
+    /// The offset of the first imported record.
+    fn first(&self) -> Offset {
+        self.chunks.first().map_or(self.saved.bounds.end, |chunk| chunk.offsets.start)
     }
 
     /// The records that readers will see.
     pub(crate) fn offsets(&self) -> Offsets {
-        Offsets { start: self.saved.bounds.start.min(self.end), end: self.end }
+        Offsets { start: self.saved.bounds.start, end: self.saved.bounds.end }
     }
 
     /// The era of the original partition at the backup.
@@ -164,18 +362,25 @@ impl<'a> PartitionPlan<'a> {
 
     /// The era in which the import begins. Places of earlier eras cannot be judged, and count as diverged.
     pub(crate) fn first_era(&self) -> Era {
-        self.saved.chunks.first().map_or(self.era(), |chunk| chunk.era)
+        self.chunks.first().map_or(self.era(), |chunk| chunk.era)
     }
 
-    /// The entries before the first record.
-    pub(crate) fn opening(&self) -> Bytes {
+    /// The bytes that a replica still needs if it has the records below `had`. A state lies in the log and in a file.
+    pub(crate) fn disk_bytes(&self, had: Offset) -> u64 {
+        let bytes = |step: ImportStep<'_>| step.file.content_bytes() << u8::from(step.offsets.is_empty());
+        self.steps(had).map(bytes).sum::<u64>()
+            + self.first().0.saturating_sub(had.0) / GAP_RECORDS * GAP_BYTES
+    }
+
+    /// The entries before the first record, as the payloads of requests.
+    pub(crate) fn opening(&self) -> impl Iterator<Item = Bytes> {
         let announce = |state: &SavedState| {
             Control::Import(Import::State { end: state.end, pieces: state.pieces.len() as u64 })
         };
         let announced =
-            self.state.iter().map(|state| RecordHeader::of_control(announce(state), Offset::ZERO));
-        let first = self.saved.first().0;
-        let gaps = (0..first).step_by(u32::MAX as usize).map(Offset).map(|start| {
+            self.saved.state.iter().map(move |state| RecordHeader::of_control(announce(state), Offset::ZERO));
+        let first = self.first().0;
+        let gaps = (0..first).step_by(GAP_RECORDS as usize).map(Offset).map(move |start| {
             let count = u32::try_from(first - start.0).unwrap_or(u32::MAX);
             let mut gap = RecordHeader::of_control(
                 Control::Import(Import::Gap { end: start.plus(count.into()) }),
@@ -184,31 +389,35 @@ impl<'a> PartitionPlan<'a> {
             gap.batch.count = count;
             gap
         });
-        announced.chain(gaps).flat_map(|header| header.with_payload(&[])).collect()
+        let mut all = announced.chain(gaps).map(|header| header.with_payload(&[]));
+        std::iter::repeat_with(move || Bytes::from_iter(all.by_ref().take(RUN_ENTRIES_MAX).flatten()))
+            .take_while(|run| !run.is_empty())
     }
 
-    /// The records, and the pieces of the snapshot after those that it holds.
-    pub(crate) fn steps(&self) -> impl Iterator<Item = ImportStep<'_>> {
+    /// The steps that a partition with the records below `had` may still need. The pieces of the snapshot follow the records
+    /// that it holds.
+    pub(crate) fn steps(&self, had: Offset) -> impl Iterator<Item = ImportStep<'_>> {
         let records = |start: Offset, end: Offset| {
-            self.saved.chunks.iter().filter_map(move |chunk| {
+            self.chunks.iter().filter_map(move |chunk| {
                 let offsets =
                     Offsets { start: start.max(chunk.offsets.start), end: end.min(chunk.offsets.end) };
                 (!offsets.is_empty()).then_some(ImportStep { file: &chunk.file, offsets, era: chunk.era })
             })
         };
-        let covered = self.state.as_ref().map_or(Offset::ZERO, |state| state.end);
-        let pieces = self.state.iter().flat_map(|state| &state.pieces);
+        let covered = self.saved.state.as_ref().map_or(Offset::ZERO, |state| state.end);
+        let pieces = self.saved.state.iter().flat_map(|state| &state.pieces);
         let pieces =
             pieces.map(move |file| ImportStep { file, offsets: Offsets::new(covered, 0), era: Era(0) });
-        records(Offset::ZERO, covered).chain(pieces).chain(records(covered, self.end))
+        let all = records(Offset::ZERO, covered).chain(pieces).chain(records(covered, self.saved.bounds.end));
+        all.filter(move |step| step.offsets.end > had || step.offsets.start == had)
     }
 
-    /// The entries after the last record. A log that is cut before its seal stays open.
+    /// The entries after the last record.
     pub(crate) fn closing(&self) -> Bytes {
         let Offsets { start, end } = self.offsets();
         let tokens = self.saved.tokens.iter().map(|fence| Control::Import(Import::Token(*fence)));
         let trim = Control::LogStart { index: Index::ZERO, offset: start };
-        let seal = (self.saved.bounds.sealed && end == self.saved.bounds.end).then_some(Control::Seal);
+        let seal = self.saved.bounds.sealed.then_some(Control::Seal);
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
         let cursors = self.saved.cursors.iter().map(|cursor| Control::Cursor {
             name: cursor.name.pack(),

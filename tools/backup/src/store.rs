@@ -1,19 +1,28 @@
 //! A destination with backups: a directory, or a prefix in a bucket.
 //!
-//! A file appears whole or not at all, and is durable when its call returns. Nothing here removes a file.
+//! A file appears whole or not at all, and is durable when its call returns. A request to a bucket may lose its answer, and
+//! may take effect at any later time. It is repeated during a short outage.
 
-use crate::manifest::{BackupFile, Manifest};
-use crate::{Error, Result};
+use crate::codec::{Identities, Undecodable};
+use crate::file::{BackupFile, Chunk, FILE_BYTES_MAX};
+use crate::{Error, Result, pauses};
 use bytes::Bytes;
-use futures_util::TryStreamExt;
-use object_store::aws::AmazonS3Builder;
+use futures_util::future::LocalBoxFuture;
+use futures_util::{FutureExt, TryStreamExt};
+use object_store::aws::{AmazonS3Builder, Checksum};
 use object_store::local::LocalFileSystem;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::io::ErrorKind::{InvalidInput, NotFound, ReadOnlyFilesystem};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
+use tidelog_types::RecordHeader;
+
+type Sleep = Box<dyn Fn(Duration) -> LocalBoxFuture<'static, ()>>;
 
 /// Runs a call that uses a directory or S3 on this thread. Further threads wait for files and resolve names.
 ///
@@ -28,7 +37,11 @@ pub fn block_on<T>(call: impl Future<Output = Result<T>>) -> Result<T> {
 pub struct Store {
     objects: Arc<dyn ObjectStore>,
     destination: String,
-    is_directory: bool,
+    /// `None` for a directory, whose errors do not pass.
+    sleep: Option<Sleep>,
+    /// Whether an outage was reported, and no request has succeeded since.
+    is_out: Cell<bool>,
+    identities: Identities,
 }
 
 impl Store {
@@ -36,46 +49,76 @@ impl Store {
     /// directory.
     ///
     /// # Errors
-    /// If the directory is not there, or the settings for S3 are not valid.
+    /// If the directory is not there, its name looks like a mistyped URL, or the settings for S3 are not valid.
     pub fn open(destination: &str, creates: bool) -> Result<Store> {
+        let url = destination.strip_prefix("s3://").filter(|rest| !rest.is_empty() && !rest.starts_with('/'));
+        let first = destination.split('/').next().unwrap_or_default();
+        let is_mistyped =
+            first.contains(':') || destination.contains(":/") || destination.starts_with("s3//");
+        if url.is_none() && (is_mistyped || destination.is_empty()) {
+            return Err(Error::Refused(format!(
+                "{destination:?} is no destination: write s3://BUCKET/PREFIX, or the path of a directory, such as ./backups"
+            )));
+        }
         let open = || -> std::result::Result<Store, Box<dyn std::error::Error>> {
-            match destination.split_once("://") {
-                Some(("s3", rest)) => {
-                    // An error says that it is installed already.
-                    #[allow(
-                        deprecated,
-                        reason = "ring has no post-quantum key exchange, but builds without further tools"
-                    )]
-                    drop(rustls::crypto::ring::default_provider().install_default());
-                    let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-                    let bucket = AmazonS3Builder::from_env().with_bucket_name(bucket).build()?;
-                    Ok(Store::of(Arc::new(PrefixStore::new(bucket, prefix)), destination))
+            let Some(url) = url else {
+                if creates {
+                    create_durably(&std::path::absolute(destination)?)?;
                 }
-                Some(_) => Err("a destination is a directory, or s3://BUCKET/PREFIX".into()),
-                None => {
-                    if creates {
-                        create_durably(&std::path::absolute(destination)?)?;
-                    }
-                    let files = LocalFileSystem::new_with_prefix(std::fs::canonicalize(destination)?)?
-                        .with_fsync(true);
-                    Ok(Store { is_directory: true, ..Store::of(Arc::new(files), destination) })
-                }
-            }
+                let files =
+                    LocalFileSystem::new_with_prefix(std::fs::canonicalize(destination)?)?.with_fsync(true);
+                return Ok(Store {
+                    sleep: None,
+                    ..Store::of(Arc::new(files), destination, tokio::time::sleep)
+                });
+            };
+            // An error says that it is installed already.
+            #[allow(
+                deprecated,
+                reason = "ring has no post-quantum key exchange, but builds without further tools"
+            )]
+            drop(rustls::crypto::ring::default_provider().install_default());
+            let (bucket, prefix) = url.split_once('/').unwrap_or((url, ""));
+            // Object Lock needs the checksum. The library's retries would write one name twice.
+            let bucket = AmazonS3Builder::from_env()
+                .with_bucket_name(bucket)
+                .with_checksum_algorithm(Checksum::SHA256)
+                .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
+                .with_disable_bulk_delete(true)
+                .build()?;
+            Ok(Store::of(Arc::new(PrefixStore::new(bucket, prefix)), destination, tokio::time::sleep))
         };
         open().map_err(|error| Error::Store { destination: destination.into(), why: error.to_string() })
     }
 
-    /// Uses any store that has conditional puts. `destination` names it in messages.
-    pub fn of(objects: Arc<dyn ObjectStore>, destination: &str) -> Store {
-        Store { objects, destination: destination.trim_end_matches('/').into(), is_directory: false }
+    /// Uses any store that has conditional puts, and repeats no request by itself. `destination` names it in messages, and
+    /// `sleep` makes the pauses during an outage.
+    pub fn of<F: Future<Output = ()> + 'static>(
+        objects: Arc<dyn ObjectStore>,
+        destination: &str,
+        sleep: impl Fn(Duration) -> F + 'static,
+    ) -> Store {
+        Store {
+            objects,
+            destination: destination.trim_end_matches('/').into(),
+            sleep: Some(Box::new(move |time| sleep(time).boxed_local())),
+            is_out: Cell::new(false),
+            identities: Identities::default(),
+        }
+    }
+
+    /// Sets the keys that decrypt files.
+    #[must_use]
+    pub fn decrypting(self, identities: Identities) -> Store {
+        Store { identities, ..self }
     }
 
     pub(crate) fn destination(&self) -> &str {
         &self.destination
     }
 
-    pub(crate) fn damaged(&self, path: &str, fault: &'static str) -> Error {
-        Error::Damaged { file: format!("{}/{path}", self.destination), fault }
+    pub(crate) fn damaged(&self, path: &str, fault: impl Into<String>) -> Error {
+        Error::Damaged { file: format!("{}/{path}", self.destination), fault: fault.into() }
     }
 
     fn failed(&self, path: &str, error: &dyn std::error::Error) -> Error {
@@ -88,98 +131,183 @@ impl Store {
         Error::Store { destination: format!("{}/{path}", self.destination), why }
     }
 
-    async fn list(&self, dir: &str) -> Result<Vec<ObjectMeta>> {
-        self.objects.list(Some(&dir.into())).try_collect().await.map_err(|error| self.failed(dir, &error))
-    }
-
-    async fn bytes(&self, path: &str) -> Result<Bytes> {
-        async { self.objects.get(&path.into()).await?.bytes().await }.await.map_err(|error| match error {
-            object_store::Error::NotFound { .. } => self.damaged(path, "is missing"),
-            error => self.failed(path, &error),
-        })
-    }
-
-    /// Returns the files of a directory that a new backup may name.
-    pub(crate) async fn files(&self, dir: &str) -> Result<BTreeSet<BackupFile>> {
-        let found = self.list(dir).await?;
-        if self.is_directory && !found.is_empty() {
-            // A backup may have been killed between a rename and its sync.
-            sync(&Path::new(&self.destination).join(dir)).map_err(|error| self.failed(dir, &error))?;
+    /// Makes a request, and repeats it during an outage.
+    async fn request<T>(&self, path: &str, attempt: impl AsyncFn() -> object_store::Result<T>) -> Result<T> {
+        let mut pauses = pauses();
+        loop {
+            match attempt().await {
+                Ok(answer) => {
+                    self.is_out.set(false);
+                    return Ok(answer);
+                }
+                Err(error) => self.wait_out(path, &error, pauses.next()).await?,
+            }
         }
-        let whole =
-            |it: ObjectMeta| Some(BackupFile(it.location.into())).filter(|file| file.bytes() == it.size);
-        Ok(found.into_iter().filter_map(whole).collect())
     }
 
-    pub(crate) async fn put(&self, file: &BackupFile, content: Bytes) -> Result<()> {
-        let put = self.objects.put(&file.0.as_str().into(), content.into()).await;
-        put.map(drop).map_err(|error| self.failed(&file.0, &error))
+    async fn wait_out(&self, path: &str, error: &object_store::Error, pause: Option<Duration>) -> Result<()> {
+        let failure = self.failed(path, error);
+        let may_pass =
+            matches!(error, object_store::Error::Generic { .. }) && is_outage(&failure.to_string());
+        let (Some(sleep), Some(pause), true) = (&self.sleep, pause, may_pass) else { return Err(failure) };
+        if pause.as_secs() > 0 && !self.is_out.replace(true) {
+            tracing::warn!("{failure}. The request is repeated for two minutes");
+        }
+        sleep(pause).await;
+        Ok(())
+    }
+
+    /// The files below a directory. They are durable.
+    pub(crate) async fn list(&self, dir: &str) -> Result<Vec<ObjectMeta>> {
+        let found: Vec<_> =
+            self.request(dir, async || self.objects.list(Some(&dir.into())).try_collect().await).await?;
+        // A run may have been killed between a rename and its sync. A file system that is read-only may refuse the call.
+        if self.sleep.is_none()
+            && let Err(error) = sync(&Path::new(&self.destination).join(dir))
+            && !matches!(error.kind(), NotFound | InvalidInput | ReadOnlyFilesystem)
+        {
+            return Err(self.failed(dir, &error));
+        }
+        Ok(found)
+    }
+
+    /// The directories below `top` that have files.
+    pub(crate) async fn dirs(&self, top: &str) -> Result<BTreeSet<String>> {
+        let dir = |it: ObjectMeta| BackupFile(it.location.into()).dir().to_owned();
+        self.request(top, async || self.objects.list(Some(&top.into())).map_ok(dir).try_collect().await).await
+    }
+
+    /// The tags of the clusters that have files here.
+    pub(crate) async fn clusters(&self) -> Result<BTreeSet<String>> {
+        let top = self.request("", async || self.objects.list_with_delimiter(None).await).await?;
+        let paths = top.common_prefixes.iter().chain(top.objects.iter().map(|it| &it.location));
+        let names = paths.filter_map(|path| path.as_ref().split('/').next());
+        Ok(names
+            .filter(|name| name.len() == 8 && u32::from_str_radix(name, 16).is_ok())
+            .map(Into::into)
+            .collect())
+    }
+
+    /// Reads a file of at most `bytes_max`.
+    pub(crate) async fn read(&self, path: &str, bytes_max: u64) -> Result<Bytes> {
+        let read = async || match self.objects.get(&path.into()).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(Err(self.damaged(path, "is missing"))),
+            Ok(found) if found.meta.size > bytes_max => Ok(Err(self.damaged(path, "is too long"))),
+            found => found?.bytes().await.map(Ok),
+        };
+        self.request(path, read).await?
+    }
+
+    async fn verified(&self, file: &BackupFile) -> Result<Bytes> {
+        let bytes = self.read(&file.0, FILE_BYTES_MAX).await?;
+        if file.has(&bytes) { Ok(bytes) } else { Err(self.damaged(&file.0, "does not match its checksum")) }
     }
 
     /// Returns the verified content of a file.
-    pub(crate) async fn get(&self, file: &BackupFile) -> Result<Bytes> {
-        let content = self.bytes(&file.0).await?;
-        if file.has(&content) {
-            Ok(content)
-        } else {
-            Err(self.damaged(&file.0, "does not match its checksum"))
-        }
+    pub(crate) async fn content(&self, file: &BackupFile) -> Result<Bytes> {
+        self.identities.decode(file, self.verified(file).await?).map_err(|error| match error {
+            Undecodable::Malformed => self.damaged(&file.0, "cannot be decoded"),
+            Undecodable::NoKey => Error::Refused(format!(
+                "the backup in {} is encrypted: name the file with its secret key with --identity. `tidelog backup list` shows the public key",
+                self.destination
+            )),
+        })
     }
 
-    /// The numbers of the backups.
-    pub(crate) async fn numbers(&self) -> Result<BTreeSet<u64>> {
-        let number = |it: &ObjectMeta| it.location.filename()?.strip_suffix(".json")?.parse().ok();
-        Ok(self.list("backups").await?.iter().filter_map(number).collect())
-    }
-
-    /// The numbers of the backups, or only the `wanted` one. There is at least one.
-    pub(crate) async fn select(&self, wanted: Option<u64>) -> Result<BTreeSet<u64>> {
-        let mut numbers = self.numbers().await?;
-        numbers.retain(|number| wanted.is_none_or(|wanted| wanted == *number));
-        let advice = match wanted {
-            _ if !numbers.is_empty() => return Ok(numbers),
-            Some(number) => format!(" {number}: `tidelog backup list` shows those that it has"),
-            None => " that has ended: check the destination, or run `tidelog backup create`".into(),
+    /// Returns the headers of a file's entries, if these are whole and are those of its name.
+    pub(crate) async fn headers(&self, file: &BackupFile) -> Result<Vec<RecordHeader>> {
+        let content = self.content(file).await?;
+        let header = |(_, header, payload): (_, RecordHeader, &[u8])| {
+            Some(header)
+                .filter(|it| it.kind != tidelog_types::RecordKind::Data || it.batch.check(payload).is_ok())
         };
-        Err(Error::Refused(format!("{} has no backup{advice}", self.destination)))
+        let headers: Option<Vec<_>> =
+            tidelog_types::record::records(&content).map(|it| header(it.ok()?)).collect();
+        headers
+            .filter(|headers| Chunk::of(file).map_or(headers.len() == 1, |chunk| chunk.describes(headers)))
+            .ok_or_else(|| self.damaged(&file.0, "does not have the entries of its name"))
     }
 
-    pub(crate) async fn manifest(&self, number: u64) -> Result<Manifest> {
-        let path = manifest_path(number);
-        let manifest = Manifest::decode(&self.bytes(&path).await?).filter(|it| it.number == number);
-        manifest.ok_or_else(|| self.damaged(&path, "is damaged, or was written by another version"))
-    }
-
-    /// Like `manifest`, for an earlier backup that the caller can do without.
-    pub(crate) async fn manifest_if_whole(&self, number: u64) -> Result<Option<Manifest>> {
-        match self.manifest(number).await {
-            Err(Error::Damaged { .. }) => Ok(None),
-            read => read.map(Some),
+    /// Checks a file as far as that is possible. Without secret keys, an encrypted one has only its checksum.
+    pub(crate) async fn check(&self, file: &BackupFile) -> Result<()> {
+        match Chunk::of(file) {
+            _ if file.is_encrypted() && self.identities.is_empty() => self.verified(file).await.map(drop),
+            Some(_) => self.headers(file).await.map(drop),
+            None => self.content(file).await.map(drop),
         }
     }
 
-    /// Makes a backup exist, unless another one has taken its number.
-    pub(crate) async fn publish(&self, manifest: &Manifest) -> Result<()> {
-        let (path, content) = (manifest_path(manifest.number), Bytes::from(manifest.encode()));
-        match self
+    /// Writes a file. Each attempt draws a new name, so that a late one cannot bring back a file that was pruned.
+    pub(crate) async fn put(
+        &self,
+        dir: &str,
+        name: &dyn Fn() -> BackupFile,
+        bytes: &Bytes,
+    ) -> Result<BackupFile> {
+        let put = async || {
+            let file = name();
+            self.objects.put(&file.0.as_str().into(), bytes.clone().into()).await.map(|_| file)
+        };
+        self.request(dir, put).await
+    }
+
+    /// Writes a file unless it exists. Returns whether it has these bytes now.
+    pub(crate) async fn create(&self, path: &str, bytes: Bytes) -> Result<bool> {
+        let put = async || match self
             .objects
-            .put_opts(&path.as_str().into(), content.clone().into(), PutMode::Create.into())
+            .put_opts(&path.into(), bytes.clone().into(), PutMode::Create.into())
             .await
         {
-            Ok(_) => Ok(()),
-            // A repeated request has found its first attempt.
-            Err(object_store::Error::AlreadyExists { .. }) if self.bytes(&path).await? == content => Ok(()),
-            Err(object_store::Error::AlreadyExists { .. }) => Err(Error::Refused(format!(
-                "another backup to {} has ended meanwhile, as number {}: run this one again",
-                self.destination, manifest.number
-            ))),
-            Err(error) => Err(self.failed(&path, &error)),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            put => put.map(|_| true),
+        };
+        // A repeated request may have found its first attempt.
+        Ok(self.request(path, put).await?
+            || Error::unless_damaged(self.read(path, bytes.len() as u64).await)?
+                .is_ok_and(|found| found == bytes))
+    }
+
+    pub(crate) async fn delete(&self, path: &str) -> Result<()> {
+        let delete = async || match self.objects.delete(&path.into()).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(()),
+            deleted => deleted,
+        };
+        self.request(path, delete).await
+    }
+
+    /// In a directory, removes the unfinished files of the runs up to `run`. No listing shows them.
+    pub(crate) fn remove_drafts(&self, top: &str, run: u64) -> Result<()> {
+        fn sweep(dir: &Path, run: u64) -> std::io::Result<()> {
+            std::fs::read_dir(dir)?.try_for_each(|entry| {
+                let entry = entry?;
+                let name = entry.file_name();
+                let writer = name.to_str().and_then(|name| BackupFile(name.split_once('#')?.0.into()).run());
+                let removed = match entry.file_type() {
+                    Ok(kind) if kind.is_dir() => sweep(&entry.path(), run),
+                    _ if writer.is_some_and(|writer| writer <= run) && is_abandoned(&entry) => {
+                        std::fs::remove_file(entry.path())
+                    }
+                    _ => Ok(()),
+                };
+                removed.or_else(|error| if error.kind() == NotFound { Ok(()) } else { Err(error) })
+            })
         }
+        let swept = self.sleep.is_none().then(|| sweep(&Path::new(&self.destination).join(top), run));
+        swept.unwrap_or(Ok(())).map_err(|error| self.failed(top, &error))
     }
 }
 
-fn manifest_path(number: u64) -> String {
-    format!("backups/{number:08}.json")
+/// Whether the message of a failed request describes a fault that may pass. The library does not show its status otherwise.
+fn is_outage(message: &str) -> bool {
+    let says = |words: &[&str]| words.iter().any(|words| message.contains(words));
+    says(&["status code: 408", "status code: 429", "RequestTimeout"])
+        || !says(&["status code: 4", "status code: 501", "redirect", "builder error", "certificate"])
+}
+
+/// A run that was overtaken may still be writing.
+fn is_abandoned(draft: &std::fs::DirEntry) -> bool {
+    let age = draft.metadata().and_then(|it| it.modified()).ok().and_then(|time| time.elapsed().ok());
+    age > Some(Duration::from_secs(3600))
 }
 
 fn sync(dir: &Path) -> std::io::Result<()> {

@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import pwd
+import re
 import shutil
 import socket
 import subprocess
@@ -84,7 +85,20 @@ def service():
             pass
     wait_for('http://127.0.0.1:7180/readyz')
     assert sh('export TIDELOG_CLUSTER=127.0.0.1:7101; echo one | tidelog append >&2; tidelog read') == 'one\n'
+    backup_service()
     stop(node)
+
+
+def backup_service():
+    """The unit's commands work under its user, with the files of docs/install.md."""
+    unit, page = Path('/lib/systemd/system/tidelog-backup.service').read_text(), (PACKAGING / '../../docs/install.md').read_text()
+    values = lambda key: re.findall(f'^{key}=(.*)', unit, re.M)
+    env = dict(line.split('=', 1) for line in values('Environment') + re.findall('^ *(TIDELOG_TLS_.*)', page, re.M))
+    env |= {'TIDELOG_CLUSTER': '127.0.0.1:7101', 'DESTINATION': '/var/tmp/backups'}
+    user = pwd.getpwnam(*values('User'))
+    for command in values('ExecStart'):
+        subprocess.run(command, shell=True, check=True, cwd='/', env=env, user=user.pw_uid, group=user.pw_gid, extra_groups=[])
+    assert '1 record' in sh('tidelog backup verify --from /var/tmp/backups')
 
 
 MANIFEST = {part['kind']: part for part in yaml.safe_load_all((PACKAGING / 'kubernetes.yaml').read_text())}
@@ -157,6 +171,9 @@ def pods():
         sh(f'tidelog member {order} --timeout 2min >&2')
         wait_for(probe(n, 'readiness'))
     assert sh('tidelog read --node 3 --level linearizable') == sh('seq 1000')
+    job = yaml.safe_load((PACKAGING / 'kubernetes-backup.yaml').read_text())['spec']['jobTemplate']['spec']['template']['spec']['containers'][0]
+    subprocess.run(job['command'], check=True, env=environment(job) | {'DESTINATION': 'backups'})
+    assert '1000 records' in sh('tidelog backup verify --from backups')
     assert 'accepts only TLS' in subprocess.getoutput('env -i tidelog status --cluster $TIDELOG_CLUSTER')
     for node in nodes:
         stop(node)

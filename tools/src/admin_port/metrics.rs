@@ -136,6 +136,9 @@ impl Collector for NodeMetrics {
             "The time at which the node's certificate expires.",
         );
         family(out, about, expiry.map(|ms| (Labels::new(), ms as f64 / 1e3)))?;
+        let age = self.reports.iter().find_map(|report| report.backup_age_ms);
+        let about = ("backup_age_seconds", Gauge, "Time since the cluster's last complete backup began.");
+        family(out, about, age.map(|ms| (Labels::new(), ms as f64 / 1e3)))?;
         let process = &self.process;
         for (name, kind, help, value) in [
             ("process_cpu_seconds_total", Counter, "Processor time of the process.", process.cpu_seconds),

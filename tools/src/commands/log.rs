@@ -13,7 +13,7 @@ use std::time::Duration;
 use tidelog::{Authority, Cluster, Error, Log, LogChange, LogInfo, LogOptions, Partition, RequestError};
 use tidelog_net::Client;
 use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
-use tidelog_types::{At, LogName, LogSettings, PartitionId, Suspended};
+use tidelog_types::{At, CursorName, LogName, LogSettings, PartitionId, Suspended};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog log create orders --partitions 4 --cluster 127.0.0.1:7101
@@ -43,7 +43,7 @@ const TRIM_EXAMPLES: &str = "Examples:
   tidelog log trim region-7 --before 1000 --cluster 127.0.0.1:7101
 
 The records below the offset are removed on all replicas, for ever. A trim above the end of the log or above a cursor is refused. \
-A partition that requires fences or was taken over needs --fence or --force.";
+A partition that requires fences or was taken over needs --fence or --force. An admin's --force also removes records that are kept for a backup.";
 const SEAL_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log seal region-7 --cluster 127.0.0.1:7101
@@ -160,6 +160,9 @@ pub(crate) struct SettingsArgs {
     /// Refuse appends, trims and seals without a fence
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     require_fence: Option<bool>,
+    /// Let trims and retention wait until a backup has the records. This sets the cursor tidelog-next-backup in each partition
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    wait_for_backup: Option<bool>,
 }
 
 #[derive(clap::Args, Debug)]
@@ -191,6 +194,24 @@ impl SettingsArgs {
         options = with(options, self.quota.and_then(|limit| limit.0), LogOptions::quota);
         options = with(options, self.record_bytes_max, LogOptions::record_bytes_max);
         with(options, self.require_fence, LogOptions::require_fence)
+    }
+
+    fn apply_wait_for_backup(&self, log: &Log) -> Result<(), Failure> {
+        let Some(waits) = self.wait_for_backup else { return Ok(()) };
+        let (name, failed) = (CursorName::NEXT_BACKUP, self.log.cannot("apply --wait-for-backup to"));
+        for (number, described) in log.describe().wait().map_err(&failed)? {
+            let (partition, described) = (log.partition(number), described.map_err(&failed)?);
+            match (described.cursors.iter().any(|cursor| cursor.name.as_str() == name), waits) {
+                (false, true) => {
+                    partition.set_cursor(name, described.bounds.start).wait().map_err(&failed)?
+                }
+                (true, false) => {
+                    partition.delete_cursor_with(Authority::Force, name).wait().map_err(&failed)?
+                }
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     fn change(&self) -> LogChange {
@@ -257,11 +278,19 @@ impl AuthorityArgs {
     }
 }
 
+fn awaits_backup(error: &Error) -> bool {
+    matches!(error.refusal(), Some(RequestError::HeldByCursor { name, .. }) if name.is_for_backup())
+}
+
 /// Returns the failure of a trim, a seal or a change of a cursor. It names the flags if a fence is missing.
 pub(super) fn refused(action: String, error: &Error) -> Failure {
     if *error == RequestError::FenceRequired {
         Failure::failed(format!("{action}: it is protected by a fence"))
             .advise("give the current token with --fence, or overrule its holder with --force. A new token becomes current by an append or a take-over")
+    } else if awaits_backup(error) {
+        Failure::failed(format!("{action}: {error}")).advise(
+            "repeat the trim when a backup has these records. An admin's --force removes them at once",
+        )
     } else {
         Failure::failed(format!("{action}: {error}"))
     }
@@ -574,17 +603,19 @@ fn carry_out(command: Command) -> Result<Exit, Failure> {
             let NameArgs { name, common } = &args.log;
             let log = common.connect()?.create_log(name.as_str(), args.options()).wait();
             let log = log.map_err(args.log.cannot("create"))?;
+            args.apply_wait_for_backup(&log)?;
             let line = LogLine::of(log.info());
             common.print(&line, || format!("created {}", line.words()))?;
         }
         Command::Alter(AlterArgs { settings: args, resume_retention }) => {
             let change = if resume_retention { args.change().resume_retention() } else { args.change() };
             let NameArgs { name, common } = &args.log;
-            if change == LogChange::new() {
+            if change == LogChange::new() && args.wait_for_backup.is_none() {
                 return Err(Failure::usage("nothing to change: name a setting, such as --retention-age 24h"));
             }
             let log = common.connect()?.alter_log(name.as_str(), change).wait();
             let log = log.map_err(args.log.cannot("alter"))?;
+            args.apply_wait_for_backup(&log)?;
             let line = LogLine::of(log.info());
             common.print(&line, || format!("altered {}", line.words()))?;
         }
@@ -621,7 +652,16 @@ fn carry_out(command: Command) -> Result<Exit, Failure> {
             }
             let found = found_in(&log, name, args.partition.unwrap_or(0))?;
             let by = args.by.resolve(&args.log.common)?;
-            let start = found.partition.trim_with(by, args.before).wait().map(|bounds| bounds.start);
+            let trim = |by| found.partition.trim_with(by, args.before).wait().map(|bounds| bounds.start);
+            let start = match trim(by) {
+                Err(error) if by == Authority::Force && awaits_backup(&error) => trim(Authority::Admin)
+                    .inspect(|_| {
+                        crate::logging::say(
+                            "warning: the trim has removed records that were kept for a backup",
+                        )
+                    }),
+                trimmed => trimmed,
+            };
             let start = start.map_err(|error| refused(format!("cannot trim {found}"), &error))?;
             let json = serde_json::json!({ "log": name, "partition": found.number, "start": start });
             args.log.common.print(&json, || format!("{found} begins at offset {start}"))?;

@@ -18,10 +18,6 @@ use tidelog_types::{
     RecordKind, ReplicatedMs, ResourceId,
 };
 
-/// The most that an imported record may be ahead of the leader's clock. Its timestamp becomes the partition's time.
-const AHEAD_MS_MAX: u64 = 60_000;
-/// The highest era that can be asked for. Tokens have 16 bits for it, and recoveries need the upper half.
-const ERA_MAX: Era = Era(1 << 15);
 /// The most eras of one step. Peers follow a step of this size at once.
 const ERA_STEP_MAX: u64 = 12;
 
@@ -98,7 +94,7 @@ impl Replica {
                     saved.timestamp >= self.last_timestamp(),
                     "a record is older than the one before it",
                 )?;
-                let is_past = saved.timestamp.0 <= clock.wall.0.saturating_add(AHEAD_MS_MAX);
+                let is_past = saved.timestamp.0 <= clock.wall.0.saturating_add(Import::AHEAD_MS_MAX);
                 require(is_past, "a record is from the future: check the clocks of this cluster")?;
             }
             Control::Import(Import::Gap { .. }) => {
@@ -169,7 +165,7 @@ impl Replica {
             return Ok(());
         } else if self.partition != PartitionId::CORE && !self.log.newest_state().is_restoring() {
             return Err(NOT_RESTORING);
-        } else if era > ERA_MAX {
+        } else if era > Import::ERA_MAX {
             return Err(Refused::Import("the era is too high"));
         }
         let next = era.0.min(self.generation.era().0 + ERA_STEP_MAX);

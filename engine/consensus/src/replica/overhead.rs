@@ -44,12 +44,12 @@ impl Overhead<'_> {
             && self.trailing_entries() >= RELEASED_FROM
     }
 
-    /// Judges a client's entry. Each kind has a further allowance, so that a restless cursor bars no writer or backup,
+    /// Judges a client's entry. Each kind has a further allowance, so that a restless cursor bars no writer or reader,
     /// and a flood of sessions bars no take-over.
     pub(super) fn admits(self, control: &Control, now: ReplicatedMs) -> Result<(), Refused> {
         let Some(limit) = self.limit() else { return Ok(()) };
         let allowances = match *control {
-            Control::Cursor { name, offset: Some(offset), .. } => {
+            Control::Cursor { name, offset: Some(offset), .. } if !name.unpack().is_hold() => {
                 match self.0.newest_state().cursor(name.unpack(), now) {
                     Some(cursor) if cursor.offset < offset => return Ok(()),
                     Some(_) => 1,

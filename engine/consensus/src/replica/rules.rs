@@ -8,7 +8,6 @@ use crate::proposal::Refused;
 use crate::state::log::Log;
 use crate::state::partition::Lineage;
 use crate::state::sessions::FenceRefusal;
-use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::{At, Authority, Control, CursorName, Fence, Index, Offset, ReplicatedMs, ResourceId};
 
 /// Bits of a chosen writer token below its era.
@@ -92,7 +91,7 @@ impl AdmissionRules<'_> {
                 if guards_records && !is_in_log { Err(Refused::FenceRequired) } else { Ok(()) }
             }
             Authority::None if is_fenced => Err(Refused::FenceRequired),
-            Authority::None | Authority::Force => Ok(()),
+            Authority::None | Authority::Force | Authority::Admin => Ok(()),
         }
     }
 
@@ -145,7 +144,10 @@ impl AdmissionRules<'_> {
         if offset <= state.start() {
             return Ok(None);
         }
-        if let Some(cursor) = state.lowest_cursor(now).filter(|cursor| cursor.offset < offset) {
+        let passed = state
+            .cursors(now)
+            .filter(|it| it.offset < offset && !(by == Authority::Admin && it.name.is_for_backup()));
+        if let Some(cursor) = passed.min_by_key(|cursor| cursor.offset) {
             return Err(Refused::HeldByCursor { name: cursor.name, offset: cursor.offset });
         }
         // A wrong hint would release records above the start, so it counts only if nothing known here contradicts it.
@@ -172,6 +174,9 @@ impl AdmissionRules<'_> {
     ) -> Result<Option<Control>, Refused> {
         let present = self.0.newest_state().cursor(name, now);
         let token = self.cursor_token(present.map_or(0, |cursor| cursor.token), by)?;
+        // A backup's cursor takes what is left, so that no sequence of trims can keep it out.
+        let start = self.0.newest_state().start();
+        let at = at.map(|at| if name.is_for_backup() && at.offset < start { start.into() } else { at });
         self.cursor_place(name, at, now)?;
         let offset = at.map(|at| at.offset);
         match present {
@@ -194,7 +199,7 @@ impl AdmissionRules<'_> {
         // The resource of a consumer has never appended, so a take-over does not outdate its fence.
         let has_written = |resource| resource == ResourceId::WRITER || self.0.newest_token(resource) > 0;
         match by {
-            Authority::Force => Ok(guard),
+            Authority::Force | Authority::Admin => Ok(guard),
             Authority::None if guard > 0 => Err(Refused::FenceRequired),
             Authority::None => Ok(0),
             Authority::Fence(fence) => {
@@ -221,8 +226,7 @@ impl AdmissionRules<'_> {
         if self.place(at)? < state.start() {
             return Err(Refused::BelowStart { start: state.start() });
         }
-        let others = state.cursors(now).filter(|cursor| cursor.name != name).count();
-        if others < CURSORS_MAX { Ok(()) } else { Err(Refused::CursorsFull) }
+        if state.has_room_for(name, now) { Ok(()) } else { Err(Refused::CursorsFull) }
     }
 }
 

@@ -4,7 +4,7 @@
 //! cannot fail: the leader has checked it at admission. [`super::history`] knows which entries are committed.
 
 use crate::codec::{DecodeError, NumberReader, put};
-use tidelog_types::limits::CURSORS_MAX;
+use tidelog_types::limits::{CURSORS_MAX, HOLDS_MAX};
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::record::Extension;
 use tidelog_types::{
@@ -218,6 +218,12 @@ impl PartitionState {
         self.cursors(now).find(|cursor| cursor.name == name)
     }
 
+    /// Whether a cursor of this name can be set at `now`. Holds have places of their own.
+    pub(crate) fn has_room_for(&self, name: CursorName, now: ReplicatedMs) -> bool {
+        let others = self.cursors(now).filter(|it| it.name != name && it.name.is_hold() == name.is_hold());
+        others.count() < if name.is_hold() { HOLDS_MAX } else { CURSORS_MAX }
+    }
+
     /// Returns the cursor that holds the most records at `now`.
     pub(crate) fn lowest_cursor(&self, now: ReplicatedMs) -> Option<&Cursor> {
         self.cursors(now).min_by_key(|cursor| cursor.offset)
@@ -252,7 +258,12 @@ impl PartitionState {
             Control::TakeOver { token, .. } => {
                 (self.writer, self.awaits_take_over) = (self.writer.max(token), false)
             }
-            Control::LogStart { offset, .. } => self.start = self.start.max(offset),
+            Control::LogStart { offset, .. } => {
+                self.start = self.start.max(offset);
+                let passed =
+                    self.cursors.iter_mut().filter(|it| it.offset < offset && it.name.is_for_backup());
+                passed.for_each(|cursor| cursor.offset = offset);
+            }
             Control::Seal => self.sealed = self.sealed.or(Some(change.offset)),
             Control::Delete => self.deleted = true,
             Control::Import(import) => self.import(import),
@@ -264,7 +275,7 @@ impl PartitionState {
             Control::Cursor { name, offset, expiry_ms, token } => {
                 let name = name.unpack();
                 self.cursors.retain(|cursor| cursor.name != name);
-                if let Some(offset) = offset.filter(|_| self.cursors.len() < CURSORS_MAX) {
+                if let Some(offset) = offset.filter(|_| self.has_room_for(name, change.timestamp)) {
                     let expires =
                         (expiry_ms > 0).then(|| ReplicatedMs(change.timestamp.0.saturating_add(expiry_ms)));
                     let at = self.cursors.partition_point(|cursor| cursor.name < name);
@@ -294,7 +305,7 @@ impl PartitionState {
     }
 
     /// An upper bound of the bytes that [`Self::encode`] appends.
-    pub(crate) const BYTES_MAX: usize = 8 * (32 + 10 * CURSORS_MAX + 2 * ERAS_MAX);
+    pub(crate) const BYTES_MAX: usize = 8 * (32 + 10 * (CURSORS_MAX + HOLDS_MAX) + 2 * ERAS_MAX);
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let flags = u64::from(self.deleted)
@@ -348,8 +359,8 @@ impl PartitionState {
         for _ in 0..input.count(16)? {
             state.eras.push((Era(input.number()?), Offset(input.number()?)));
         }
-        let cursors =
-            state.cursors.len() <= CURSORS_MAX && state.cursors.is_sorted_by(|a, b| a.name < b.name);
+        let cursors = state.cursors.len() <= CURSORS_MAX + HOLDS_MAX
+            && state.cursors.is_sorted_by(|a, b| a.name < b.name);
         let eras = state.eras.len() <= ERAS_MAX && state.eras.is_sorted_by(|a, b| a.0 < b.0);
         if cursors && eras { Ok(state) } else { Err(WRONG) }
     }
@@ -446,7 +457,8 @@ mod tests {
             state.apply(&change);
             assert_ne!(state, before);
             state.encode(&mut bytes);
-            let unused = 8 * (10 * (CURSORS_MAX - state.cursors.len()) + 2 * (ERAS_MAX - state.eras.len()));
+            let unused = 8
+                * (10 * (CURSORS_MAX + HOLDS_MAX - state.cursors.len()) + 2 * (ERAS_MAX - state.eras.len()));
             assert!(bytes.len() + unused <= PartitionState::BYTES_MAX);
             change.encode(&mut bytes);
             let mut input = NumberReader::new(&bytes);

@@ -99,7 +99,9 @@ impl PartitionMap {
         let owner = if grows && by != PrincipalId::NONE { by } else { log.owner };
         let log = self.shape(LogInfo { owner, ..log }, spec, sites)?;
         if grows && !cursors.is_empty() {
-            self.catalog.set_first_cursors(id, cursors.into_iter().take(CURSORS_MAX).collect());
+            // Only an admin may set a hold.
+            let cursors = cursors.into_iter().filter(|(name, _)| !name.is_hold());
+            self.catalog.set_first_cursors(id, cursors.take(CURSORS_MAX).collect());
         }
         Ok(log)
     }
@@ -244,6 +246,12 @@ impl PartitionMap {
     /// The version that last added partitions to an existing log.
     pub(crate) fn grown(&self) -> u64 {
         self.catalog.grown
+    }
+
+    /// Sets the owner of a log that is being restored. Returns whether the map changed.
+    pub(super) fn restore_owner(&mut self, id: LogId, owner: PrincipalId) -> bool {
+        let log = self.catalog.get(id).filter(|log| log.settings.is_restoring()).cloned();
+        log.map(|log| self.catalog.put(LogInfo { owner, ..log })).is_some()
     }
 
     /// Bars further partitions of a log.

@@ -77,9 +77,10 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
         Request::Read(Read::Export { partition, end, part }) => {
             let (name, piece) = match *part {
                 Export::Tokens => (0, 0),
+                Export::Applied => (1, 0),
                 Export::State { name, piece } => (name, piece.saturating_add(1)),
             };
-            (FrameKind::Export, [number, partition.0, end.0, name, piece])
+            (FrameKind::Export, [number, partition.0, end.map_or(NO_END, Offset::get), name, piece])
         }
         Request::Admin(_) => (FrameKind::Admin, [number, 0, 0, 0, 0]),
         Request::Read(Read::Routes { around }) => (FrameKind::Routes, [number, around.0, 0, 0, 0]),
@@ -366,9 +367,10 @@ fn decode_other(header: &FrameHeader, payload: Bytes) -> Result<ClientCall, Wire
         FrameKind::Import if [a, b, c] == [0; 3] => {
             Request::Write(Write::Import { partition, entries: payload })
         }
-        FrameKind::Export if c > 0 || b == 0 => {
-            let part = c.checked_sub(1).map_or(Export::Tokens, |piece| Export::State { name: b, piece });
-            Request::Read(Read::Export { partition, end: Offset(a), part })
+        FrameKind::Export if c > 0 || b <= 1 => {
+            let whole = if b == 0 { Export::Tokens } else { Export::Applied };
+            let part = c.checked_sub(1).map_or(whole, |piece| Export::State { name: b, piece });
+            Request::Read(Read::Export { partition, end: (a != NO_END).then_some(Offset(a)), part })
         }
         FrameKind::Routes if [a, b, c] == [0; 3] => Request::Read(Read::Routes { around: partition }),
         FrameKind::Query if b == 0 => {

@@ -300,7 +300,7 @@ prop_compose! {
             Read::Records { partition, from, to: to.map(Offset), bytes_max, level, wait_policy },
             Read::Query { partition, level, wait_policy, query: query.into() },
             Read::Status { first: partition, partitions_max },
-            Read::Export { partition, end: Offset(end), part },
+            Read::Export { partition, end: (end % 2 == 0).then_some(Offset(end)), part },
             Read::Routes { around: partition },
         ];
         Request::Read(which.get(&reads).clone())

@@ -57,6 +57,7 @@ struct ReportBits {
 pub(in crate::shard) struct Monitor {
     slow_round_trip: Duration,
     cursor_bytes_max: u64,
+    backup_age_max: Duration,
     census: Census,
     count_at: Monotonic,
     report_at: Monotonic,
@@ -76,6 +77,7 @@ impl Monitor {
         Monitor {
             slow_round_trip: options.replication.election_timeout / 4,
             cursor_bytes_max: options.admin.cursor_bytes,
+            backup_age_max: options.admin.backup_age,
             census: Census::default(),
             count_at: Monotonic(0),
             report_at: Monotonic(0),
@@ -168,6 +170,7 @@ impl Monitor {
                     .then(|| "security.accept_plain gives all rights to anybody without TLS".into()),
             ),
             (SymptomKind::QuotaReached, self.quota(scene)),
+            (SymptomKind::BackupOld, self.old_backup(&report, scene)),
         ];
         let own = own.into_iter().filter_map(|(kind, text)| Some(filled!(Symptom { kind, text: text? })));
         let peers =
@@ -322,6 +325,13 @@ impl Monitor {
             "partition {number} of the log {log} has reached its quota of {}, and refuses appends",
             about(quota)
         ))
+    }
+
+    /// Only the core's leader reports it, because it concerns the whole cluster.
+    fn old_backup(&self, report: &ShardReport, scene: &SymptomInputs<'_>) -> Option<String> {
+        let age = report.backup_age_ms.map(Duration::from_millis).filter(|age| *age > self.backup_age_max)?;
+        let leads = scene.open?.replicas.partitions.get(PartitionId::CORE)?.replica().is_leader();
+        leads.then(|| format!("the last complete backup began {:.1} h ago", age.as_secs_f64() / 3600.0))
     }
 
     fn cursor(&self, scene: &SymptomInputs<'_>) -> Option<String> {

@@ -18,7 +18,7 @@ pub(super) fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)
     let (one, name, at) = (NodeId(1), || "def".to_owned(), At::from(Offset(0)));
     let operate = |partition, operation| R::new(Request::Write(Write::Operate { partition, operation }));
     let (command, query) = (|it| R::command(&it), |it: Query| R::query(CORE, it.encode(), Level::Local));
-    let cursor = "c".parse().unwrap();
+    let [cursor, held] = ["c", "tidelog-backup-1"].map(|name| name.parse().unwrap());
     let fenced =
         filled!(AppendOptions { fence: Some(Fence { resource: ResourceId::own(1), token: u64::MAX }) });
     let mut restoring = LogSettings::UNTIL_TRIMMED;
@@ -118,7 +118,21 @@ pub(super) fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)
                 operate(P, Operation::BeginEra(Era(1))),
                 query(Query::List { prefix: b"de".into(), behind: None }),
                 query(Query::Accounts(PrincipalId::NONE)),
-                R::new(Request::Read(Read::Export { partition: P, end: Offset(0), part: Export::Tokens })),
+                R::new(Request::Read(Read::Export { partition: P, end: None, part: Export::Tokens })),
+                operate(
+                    P,
+                    Operation::SetCursor {
+                        name: CursorName::pack(&held),
+                        at,
+                        expiry: None.into(),
+                        by: tidelog::Authority::Force,
+                    },
+                ),
+                operate(P, Operation::DeleteCursor { name: held, by: tidelog::Authority::Force }),
+                operate(P, Operation::Trim { before: at, by: tidelog::Authority::Admin }),
+                command(Command::BackedUp { began_ms: 1 }),
+                command(Command::RestoreKey { key: "def".into(), value: vec![], owner: PrincipalId(1) }),
+                command(Command::RestoreOwner { log, owner: PrincipalId(1) }),
                 R::new(Request::Write(Write::Import { partition: P, entries: vec![0; 64].into() })),
                 R::snapshot(P, Target::Leader),
                 R::change_members(P, Index(0), [NodeId(66)], []).forced(),

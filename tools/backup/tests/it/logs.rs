@@ -3,7 +3,7 @@
 use crate::rig::{
     Destination, SECOND, append, cluster, content, create, fails_with, no_machines, only, open,
 };
-use tidelog_backup::Selection;
+use tidelog_backup::RestoreOptions;
 use tidelog_client::{
     AppendOptions, At, Era, Fence, Level, LogChange, LogOptions, Offset, PartitionId, RequestError,
     ResourceId,
@@ -33,7 +33,7 @@ fn a_restore_brings_back_records_tokens_cursors_seals_and_keys() {
     destination.back_up(&mut old);
 
     let mut new = cluster(1, 20, no_machines);
-    destination.restore(&mut new, Selection::default()).unwrap();
+    destination.restore(&mut new, RestoreOptions::default()).unwrap();
     for (name, log) in [("orders", &orders), ("default", &closed), ("owned", &owned)] {
         let restored = open(&mut new, name);
         assert_eq!(content(&mut new, &restored), content(&mut old, log), "{name}");
@@ -69,7 +69,7 @@ fn a_restored_token_admits_nobody_until_a_take_over() {
     destination.back_up(&mut old);
 
     let mut new = cluster(1, 20, no_machines);
-    destination.restore(&mut new, Selection::default()).unwrap();
+    destination.restore(&mut new, RestoreOptions::default()).unwrap();
     let log = open(&mut new, "wal");
     assert_eq!(new.run(log.describe()).unwrap().writer_token, Some(fence.token));
     for refused in [
@@ -101,7 +101,7 @@ fn nothing_that_the_old_cluster_gave_out_after_its_backup_is_believed() {
         let version = (0..9).map(|_| old.run(core.put("key", "lost")).unwrap()).max();
 
         let mut new = cluster(3, age, no_machines);
-        destination.restore(&mut new, Selection::default()).unwrap();
+        destination.restore(&mut new, RestoreOptions::default()).unwrap();
         let log = open(&mut new, "default");
         append(&mut new, &log, 1, 10);
         for (kept, lost) in kept.iter().zip(&lost) {
@@ -124,7 +124,7 @@ fn restored_records_do_not_expire_until_retention_is_resumed() {
     let log = create(&mut old, "events", options.clone());
     append(&mut old, &log, 3, 10);
     destination.back_up(&mut old);
-    assert!(destination.restore(&mut new, Selection::default()).unwrap().logs[1].retention_suspended);
+    assert!(destination.restore(&mut new, RestoreOptions::default()).unwrap().logs[1].retention_suspended);
     let restored = create(&mut new, "events", options);
     new.run_for(3 * SECOND);
     assert_eq!(content(&mut new, &restored), content(&mut old, &log));
@@ -142,7 +142,7 @@ fn an_interrupted_restore_serves_nothing_and_goes_on_through_power_cuts() {
         append(&mut old, &log, 4, 100_000);
         destination.back_up(&mut old);
     }
-    let call = destination.restoring(&new, Selection::default());
+    let call = destination.restoring(&new, RestoreOptions::default());
     drop(destination.begin(&mut new, call, 1));
     let restored = open(&mut new, "default");
     let hasty = restored.within(SECOND / 2);
@@ -153,12 +153,13 @@ fn an_interrupted_restore_serves_nothing_and_goes_on_through_power_cuts() {
     ];
     assert!(refusals.iter().all(|it| format!("{it:?}").contains("being restored")), "{refusals:?}");
     fails_with(new.run(Destination::new().backing_up(&new)), "being restored");
-    let other = destination.restore(&mut new, Selection { backup: Some(1), ..Selection::default() });
+    let other =
+        destination.restore(&mut new, RestoreOptions { backup: Some(1), ..RestoreOptions::default() });
     fails_with(other, "another restore");
     new.run(new.client().cluster().alter_log("default", LogChange::new().replicas(3))).unwrap();
     new.run_for(5 * SECOND);
 
-    let call = destination.restoring(&new, Selection::default());
+    let call = destination.restoring(&new, RestoreOptions::default());
     let call = destination.begin(&mut new, call, 1);
     new.run_for(SECOND / 500);
     for partition in [restored.id(), PartitionId::CORE] {
@@ -178,7 +179,7 @@ fn a_restore_replaces_no_data() {
     append(&mut old, &log, 2, 10);
     old.run(old.client().consistent_core().put("key", "saved")).unwrap();
     destination.back_up(&mut old);
-    for selection in [Selection::default(), only("default", "default")] {
+    for selection in [RestoreOptions::default(), only("default", "default")] {
         fails_with(destination.restore(&mut old, selection), "has the log default");
     }
     append(&mut old, &log, 1, 10);
@@ -189,13 +190,13 @@ fn a_restore_replaces_no_data() {
     assert!(old.run(logs.command_log(Command::alter_log(info.id, None, spec))).is_err());
 
     new.run(core.put("key", "other")).unwrap();
-    fails_with(destination.restore(&mut new, Selection::default()), "has the key key");
+    fails_with(destination.restore(&mut new, RestoreOptions::default()), "has the key key");
     new.run(core.delete("key")).unwrap();
-    destination.restore(&mut new, Selection::default()).unwrap();
+    destination.restore(&mut new, RestoreOptions::default()).unwrap();
     let restored = open(&mut new, "default");
     append(&mut new, &restored, 1, 10);
     new.run(core.delete("key")).unwrap();
-    assert!(destination.restore(&mut new, Selection::default()).unwrap().was_restored);
+    assert!(destination.restore(&mut new, RestoreOptions::default()).unwrap().was_restored);
     fails_with(new.run(destination.backing_up(&new)), "another cluster");
     assert_eq!((content(&mut new, &restored).len(), new.run(core.get("key"))), (9, Ok(None)));
 }
@@ -213,7 +214,7 @@ fn one_log_is_restored_beside_its_original_up_to_a_time() {
     // The same restore works again after its log was deleted.
     for _ in 0..2 {
         destination
-            .restore(&mut old, Selection { until: Some(all[4].1), ..only("default", "earlier") })
+            .restore(&mut old, RestoreOptions { until: Some(all[4].1), ..only("default", "earlier") })
             .unwrap();
         let earlier = open(&mut old, "earlier");
         assert_eq!(content(&mut old, &earlier), all[..6]);

@@ -9,7 +9,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog::{Batch, MachineFactory, NodeId};
-use tidelog_backup::{BackupOutcome, Error, Progress, RestoreOutcome, Selection, Store};
+use tidelog_backup::{
+    BackupOptions, BackupOutcome, Error, ListedBackup, Progress, PruneOptions, PruneOutcome, RestoreOptions,
+    RestoreOutcome, Store,
+};
 use tidelog_client::{LogOptions, Partition, ReplicatedMs};
 use tidelog_testing::TestCluster;
 
@@ -67,12 +70,17 @@ pub(crate) fn fails_with<T: std::fmt::Debug>(result: Result<T, Error>, words: &s
     assert!(text.contains(words), "{text}");
 }
 
-pub(crate) fn only(log: &str, name: &str) -> Selection {
-    Selection { log: Some((log.into(), name.into())), ..Selection::default() }
+/// Runs a call that uses only a store in memory.
+pub(crate) fn at_once<T>(call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    tidelog_backup::block_on(call)
+}
+
+pub(crate) fn only(log: &str, name: &str) -> RestoreOptions {
+    RestoreOptions { log: Some((log.into(), name.into())), ..RestoreOptions::default() }
 }
 
 pub(crate) struct Destination {
-    objects: Arc<InMemory>,
+    pub(crate) objects: Arc<InMemory>,
     pub(crate) store: Store,
     /// The files that were copied since the stage began, unless that is a verification.
     copied: Cell<Option<u64>>,
@@ -91,21 +99,69 @@ impl Progress for Destination {
 impl Destination {
     pub(crate) fn new() -> Destination {
         let objects = Arc::new(InMemory::new());
-        Destination { store: Store::of(objects.clone(), "place"), objects, copied: Cell::new(None) }
+        Destination {
+            store: Store::of(objects.clone(), "place", |_| async {}),
+            objects,
+            copied: Cell::new(None),
+        }
     }
 
     pub(crate) fn backing_up(
         &self,
         cluster: &TestCluster,
     ) -> Pin<Box<dyn Future<Output = Result<BackupOutcome, Error>> + '_>> {
+        self.backing_up_with(cluster, BackupOptions::default())
+    }
+
+    pub(crate) fn backing_up_with(
+        &self,
+        cluster: &TestCluster,
+        options: BackupOptions,
+    ) -> Pin<Box<dyn Future<Output = Result<BackupOutcome, Error>> + '_>> {
         let client = cluster.client();
-        Box::pin(async move { tidelog_backup::create(&client, &self.store, 0, None, &[], self).await })
+        Box::pin(async move {
+            tidelog_backup::create(
+                &client,
+                &self.store,
+                &options,
+                self,
+                std::pin::pin!(std::future::pending()),
+            )
+            .await
+        })
+    }
+
+    pub(crate) fn list(&self) -> Vec<ListedBackup> {
+        at_once(tidelog_backup::list(&self.store)).unwrap()
+    }
+
+    /// The faults of all backups.
+    pub(crate) fn faults(&self) -> Vec<String> {
+        at_once(tidelog_backup::verify(&self.store, None, self))
+            .unwrap()
+            .into_iter()
+            .flat_map(|it| it.faults)
+            .collect()
+    }
+
+    /// Keeps as little as a prune can.
+    pub(crate) fn prune(&self, forget: &[u64]) -> Result<PruneOutcome, Error> {
+        at_once(tidelog_backup::prune(
+            &self.store,
+            &PruneOptions { before_ms: u64::MAX, forget: forget.into(), dry_run: false },
+            self,
+        ))
+    }
+
+    /// The first file whose path has these letters.
+    pub(crate) fn file(&self, part: &str) -> (String, Bytes) {
+        self.files().into_iter().find(|(path, _)| path.contains(part)).unwrap()
     }
 
     pub(crate) fn restoring(
         &self,
         cluster: &TestCluster,
-        selection: Selection,
+        selection: RestoreOptions,
     ) -> Pin<Box<dyn Future<Output = Result<RestoreOutcome, Error>> + '_>> {
         let client = cluster.client();
         Box::pin(async move { tidelog_backup::restore(&client, &self.store, &selection, self).await })
@@ -118,7 +174,7 @@ impl Destination {
     pub(crate) fn restore(
         &self,
         cluster: &mut TestCluster,
-        selection: Selection,
+        selection: RestoreOptions,
     ) -> Result<RestoreOutcome, Error> {
         cluster.run(self.restoring(cluster, selection))
     }

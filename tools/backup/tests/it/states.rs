@@ -7,9 +7,9 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 use std::sync::{Arc, Mutex};
-use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot, Stored};
+use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, Stored};
 use tidelog::{MachineFactory, NodeId, PartitionId, StateMachine};
-use tidelog_backup::Selection;
+use tidelog_backup::RestoreOptions;
 use tidelog_client::{Level, LogOptions, Offset, Partition, Target};
 use tidelog_testing::TestCluster;
 use tidelog_types::{Import, checksum};
@@ -19,6 +19,8 @@ enum Kind {
     InMemory,
     OnShard,
     OnDisk,
+    /// In memory. So many further snapshots fail.
+    Compacting(u32),
 }
 
 type Disks = Arc<Mutex<BTreeMap<(NodeId, PartitionId), (u32, Option<Applied>)>>>;
@@ -63,6 +65,10 @@ impl StateMachine for Hash {
     }
 
     fn snapshot(&mut self) -> io::Result<Snapshot> {
+        if let Kind::Compacting(failures @ 1..) = &mut self.kind {
+            *failures -= 1;
+            return Err(io::Error::other("not now"));
+        }
         Ok(Box::new(Cursor::new(self.encode())))
     }
 
@@ -70,8 +76,11 @@ impl StateMachine for Hash {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;
         self.state = (tidelog_types::u32_at(&bytes, 0), Some(at));
-        assert!(bytes == self.encode());
-        Ok(())
+        if bytes == self.encode() {
+            Ok(())
+        } else {
+            Err(MachineError::StopPartition("another format".into()))
+        }
     }
 
     fn query(&self, _: &[u8], answer: &mut Vec<u8>) -> bool {
@@ -171,7 +180,7 @@ fn a_cut_takes_a_snapshot_from_before_its_time_or_is_refused() {
     let (then, records) = (hash(&mut old, &log, node), content(&mut old, &log));
     append(&mut old, &log, 1, 10);
     destination.back_up(&mut old);
-    let cut = |at: usize| Selection { until: Some(records[at].1), ..only("sums", "cut") };
+    let cut = |at: usize| RestoreOptions { until: Some(records[at].1), ..only("sums", "cut") };
     fails_with(destination.restore(&mut old, cut(0)), "no snapshot from before");
     destination.restore(&mut old, cut(records.len() - 1)).unwrap();
     let restored = open(&mut old, "cut");
@@ -185,7 +194,8 @@ fn a_state_machine_does_not_begin_in_the_middle_of_a_log() {
     append(&mut old, &log, 2, 10);
     old.run(log.trim(Offset(3))).unwrap();
     destination.back_up(&mut old);
-    let refused = destination.restore(&mut cluster(1, 5, hashes(Kind::InMemory, 4)), Selection::default());
+    let refused =
+        destination.restore(&mut cluster(1, 5, hashes(Kind::InMemory, 4)), RestoreOptions::default());
     fails_with(refused, "neither its snapshot nor its first records");
 }
 
@@ -225,4 +235,17 @@ fn a_backup_through_a_plain_leader_has_the_state_or_fails() {
     destination.restore(&mut new, only("sums", "sums")).unwrap();
     let restored = open(&mut new, "sums");
     assert_eq!(hash(&mut new, &restored, holder), hash(&mut old, &log, holder));
+}
+
+#[test]
+fn a_backup_waits_for_a_snapshot_and_a_restore_for_its_installation() {
+    let (mut old, destination) = (cluster(1, 0, hashes(Kind::Compacting(12), 4)), Destination::new());
+    let log = open(&mut old, "default");
+    append(&mut old, &log, 2, 10);
+    destination.back_up(&mut old);
+    let mut other = cluster(1, 5, hashes(Kind::InMemory, 8));
+    fails_with(destination.restore(&mut other, RestoreOptions::default()), "another format");
+    assert!(other.run(other.client().cluster().list_logs()).unwrap()[0].settings.is_restoring());
+    let restored = destination.restore(&mut cluster(1, 5, no_machines), RestoreOptions::default()).unwrap();
+    assert!(restored.warnings[0].contains("no state machine has taken it"));
 }

@@ -21,8 +21,8 @@ use tidelog_types::{Fence, Index, ResourceId};
 
 /// The most fenced resources of one partition. Each takes 24 bytes in every base of the log, which is one record.
 pub const FENCES_MAX: usize = 16 << 10;
-/// The most resources that programs number themselves, so that they cannot crowd out those of the consistent core.
-pub const OWN_FENCES_MAX: usize = FENCES_MAX / 2;
+pub use tidelog_types::limits::OWN_FENCES_MAX;
+const _: () = assert!(OWN_FENCES_MAX <= FENCES_MAX / 2, "programs leave room for the resources of the core");
 /// The number of entries below the high-water mark whose changes are kept individually. Tests have short logs.
 const TOLD_APART: u64 = if cfg!(test) { 4 } else { 1024 };
 const WRONG: DecodeError = DecodeError::Contradiction("fences");

@@ -1,0 +1,84 @@
+//! Restores up to a time.
+
+use crate::rig::*;
+use tidelog_backup::RestoreOptions;
+use tidelog_client::{LogOptions, Offset, ReplicatedMs};
+
+#[test]
+fn a_time_before_a_trim_gets_the_start_and_the_keys_of_the_backup_before_it() {
+    let (mut old, destination) = (cluster(1, 0, no_machines), Destination::new());
+    let log = open(&mut old, "default");
+    let (mut all, core) = (Vec::new(), old.client().consistent_core());
+    for round in 0..4 {
+        old.run(log.trim(Offset(6 * round))).unwrap();
+        append(&mut old, &log, 2, 10);
+        old.run(core.put("round", round.to_string())).unwrap();
+        all.extend(content(&mut old, &log));
+        destination.back_up(&mut old);
+    }
+    let last = destination.list().remove(3);
+    assert_eq!(
+        (last.restorable[0].end, last.restorable[0].until_ms),
+        (Offset(24), Some([0, last.summary.began_ms]))
+    );
+
+    let (mut new, up_to) =
+        (cluster(1, 5, no_machines), |until| RestoreOptions { until: Some(until), ..Default::default() });
+    fails_with(destination.restore(&mut new, up_to(ReplicatedMs(last.summary.began_ms + 1))), "only up to");
+    let restored = destination.restore(&mut new, up_to(all[12].1)).unwrap();
+    assert_eq!((restored.base, restored.backup, restored.warnings), (Some(2), 3, vec![]));
+    let log = open(&mut new, "default");
+    assert_eq!(content(&mut new, &log), all[6..15]);
+    assert_eq!(new.run(new.client().consistent_core().get("round")).unwrap().unwrap().value, b"1");
+}
+
+#[test]
+fn a_time_in_a_gap_is_refused() {
+    for loss in ["trim", "deletion", "successor"] {
+        let (mut old, destination) = (cluster(1, 0, no_machines), Destination::new());
+        let log = open(&mut old, "default");
+        append(&mut old, &log, 2, 10);
+        destination.back_up(&mut old);
+        append(&mut old, &log, 2, 10);
+        let (all, logs) = (content(&mut old, &log), old.client().cluster());
+        match loss {
+            "trim" => drop(old.run(log.trim(Offset(12))).unwrap()),
+            _ => old.run(logs.delete_log("default")).unwrap(),
+        }
+        if loss == "successor" {
+            let log = create(&mut old, "default", LogOptions::until_trimmed());
+            append(&mut old, &log, 1, 10);
+        }
+        let gaps = destination.back_up(&mut old).gaps;
+        assert_eq!((gaps.len(), &gaps), ((loss == "trim").into(), &destination.list()[1].gaps));
+
+        let options = RestoreOptions { until: Some(all[6].1), ..only("default", "copy") };
+        fails_with(destination.restore(&mut old, options.clone()), "--backup 1");
+        assert_eq!(
+            destination
+                .restore(&mut old, RestoreOptions { allow_gaps: true, ..options })
+                .unwrap()
+                .warnings
+                .len(),
+            1
+        );
+        let copy = open(&mut old, "copy");
+        assert_eq!(content(&mut old, &copy), all[..6], "{loss}");
+    }
+}
+
+#[test]
+fn a_time_whose_backups_are_pruned_is_refused() {
+    let (mut old, destination) = (cluster(1, 0, no_machines), Destination::new());
+    let log = open(&mut old, "default");
+    append(&mut old, &log, 2, 10);
+    let until = Some(content(&mut old, &log)[0].1);
+    destination.back_up(&mut old);
+    old.run(log.trim(Offset(6))).unwrap();
+    destination.back_up(&mut old);
+    destination.prune(&[]).unwrap();
+    fails_with(
+        destination.restore(&mut old, RestoreOptions { until, ..only("default", "copy") }),
+        "below the offset 6",
+    );
+}
