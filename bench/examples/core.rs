@@ -49,7 +49,7 @@ fn load(client: &Client, what: &str, workers: u64, run: Duration) -> Result<Vec<
         else {
             return Err("no lease".into());
         };
-        leases[worker as usize] = result.as_deref().and_then(granted).ok_or("no lease")?;
+        leases[worker as usize] = result.as_deref().ok().and_then(granted).ok_or("no lease")?;
     }
     let command = |worker: u64, round: u64, lease: u64| match what {
         "keep" => Command::Keep(vec![lease]),
@@ -69,7 +69,7 @@ fn load(client: &Client, what: &str, workers: u64, run: Duration) -> Result<Vec<
         queue.wait(Some(run), &mut done);
         for answer in done.drain(..) {
             let (worker, at) = (answer.tag, now());
-            if let (Reply::Appended { result: Some(result), .. }, "grant") = (answer.outcome?, what) {
+            if let (Reply::Appended { result: Ok(result), .. }, "grant") = (answer.outcome?, what) {
                 leases[worker as usize] = granted(&result).unwrap_or(0);
             }
             if at >= begin {

@@ -12,7 +12,7 @@ use crate::seconds::{Counts, SECONDS_MAX, Second};
 use crate::site::SystemUnderTest;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
-use tidelog_net::Target;
+use tidelog_net::reads::Target;
 
 /// The most that a generator's start or its clock may be off, in milliseconds.
 const OFF_MS_MAX: u64 = 100;

@@ -119,7 +119,7 @@ impl<'a> Site<'a> {
         let changed = names.filter(|name| config.get(name) != defaults.get(name));
         let mut settings: BTreeMap<String, String> =
             changed.filter_map(|name| Some((name.to_owned(), config.get(name)?))).collect();
-        let plan = tidelog::io_plan(config);
+        let plan = tidelog::hosting::io_plan(config);
         settings.insert("io.backend".into(), crate::device::back_end_name(plan.back_end).into());
         settings.insert("wal.sync".into(), crate::device::sync_name(plan.options.sync).into());
         settings.entry("io.polled".into()).and_modify(|value| {

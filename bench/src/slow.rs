@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use tidelog::internal::request::NodeStatus;
 use tidelog::{Engine, Pending};
-use tidelog_net::{Client, Target};
+use tidelog_net::Client;
+use tidelog_net::reads::Target;
 use tidelog_types::{NodeId, PartitionId};
 
 /// The longest wait for the status of a node.

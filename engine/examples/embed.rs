@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 use tidelog::config::Config;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
-use tidelog::{Engine, Error, LogOptions, Partition};
+use tidelog::{Engine, LogOptions, Partition};
 
 /// The state machine: it is given every record of the log, in order.
 #[derive(Default)]
@@ -41,13 +41,13 @@ impl StateMachine for Store {
 }
 
 /// Sets a key. Returns the value that it had before; empty if it had none.
-fn put(log: &Partition, key: &str, value: &str) -> Result<String, Error> {
+fn put(log: &Partition, key: &str, value: &str) -> Result<String, Box<dyn std::error::Error>> {
     let done = log.append(format!("{key}={value}")).wait()?;
     // There is no result if the node stopped leading before it applied the entry. The entry
     // is in the log all the same.
-    let previous = done.result.as_deref().unwrap_or_default();
+    let previous = done.result?;
     println!("record {}: {key} is {value}", done.offsets.start);
-    Ok(String::from_utf8_lossy(previous).into_owned())
+    Ok(String::from_utf8_lossy(&previous).into_owned())
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

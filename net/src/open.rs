@@ -4,11 +4,12 @@ use crate::descriptors;
 use crate::options::{Limits, NetOptions, Security, Tls};
 use crate::transport::{NetTransport, unprotected};
 use std::sync::Arc;
-use tidelog::MachineFactory;
 use tidelog::config::{Config, SecurityMode};
+use tidelog::embedded::MachineFactory;
+use tidelog::embedded::no_machines;
+use tidelog::hosting::{Opening, UnstartedShard};
 use tidelog::internal::engine::MakeTransport;
-use tidelog::no_machines;
-use tidelog::{Engine, EngineError, Error, Opening, UnstartedShard};
+use tidelog::{Engine, EngineError, Error};
 use tidelog_client::{Client, ClientOptions};
 use tidelog_connection::LayerFactory;
 use tidelog_io::descriptor_limit;
@@ -51,7 +52,7 @@ pub fn open(config: Config) -> Result<Engine, EngineError> {
 /// ```
 /// # let dir = tempfile::tempdir()?;
 /// # fn orders_machine() -> Option<Box<dyn tidelog::StateMachine>> { None }
-/// use tidelog::{PartitionName, config::Config};
+/// use tidelog::{config::Config, embedded::PartitionName};
 /// let machines = |partition: &PartitionName| orders_machine().filter(|_| partition.log.as_str() == "orders");
 /// let node = tidelog_net::open_with(Config::single(dir.path()), Box::new(machines))?;
 /// node.close()?;
@@ -62,7 +63,7 @@ pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Eng
 }
 
 /// Prepares a node, as [`open_with`] does, whose shards the program runs on its own threads. See [`Engine::hosted`] and
-/// [`tidelog::Shard`]. Each shard serves its peers and clients in its turns.
+/// [`tidelog::hosting::Shard`]. Each shard serves its peers and clients in its turns.
 ///
 /// # Errors
 /// As [`open`]. The [`Opening`] has the errors of the recovery.
@@ -72,7 +73,7 @@ pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Eng
 /// # let dir = tempfile::tempdir()?;
 /// let mut config = tidelog::config::Config::single(dir.path());
 /// config.node.shards = 2;
-/// let (opening, shards) = tidelog_net::hosted(config, tidelog::no_machines())?;
+/// let (opening, shards) = tidelog_net::hosted(config, tidelog::embedded::no_machines())?;
 /// assert_eq!(shards.len(), 2); // send each to its thread, with a clone of `opening`
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```

@@ -2,9 +2,9 @@
 
 use chrono::DateTime;
 use std::time::Duration;
-use tidelog::Address;
-use tidelog::Start;
 use tidelog::config::unit;
+use tidelog::reads::Address;
+use tidelog::reads::Start;
 use tidelog_bench::clock;
 use tidelog_types::{At, Era, Offset, PartitionId, ReplicatedMs};
 

@@ -1,13 +1,13 @@
 //! The health of a cluster, judged from the statuses of its nodes. The judgement does no I/O.
 //!
-//! Each node judges its own [symptoms](tidelog::Symptom). This module adds what no single node knows: silent nodes, partitions
+//! Each node judges its own [symptoms](tidelog::status::Symptom). This module adds what no single node knows: silent nodes, partitions
 //! that are not served, and settings that differ. It leaves out effects whose cause it names.
 
 use crate::output::{about, count};
 use crate::roll_call::NodeLine;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog::{NodeStatus, PartitionStatus, ReplicaRole, Symptom, SymptomKind};
+use tidelog::status::{NodeStatus, PartitionStatus, ReplicaRole, Symptom, SymptomKind};
 use tidelog_types::{NodeId, PartitionId, is_before_recovery};
 
 /// The most partitions that a finding names.
@@ -487,8 +487,9 @@ impl<'a> ClusterView<'a> {
     /// Finds nodes that share a kernel but no host. Nodes on loopback are a trial.
     fn same_machines(&self) -> impl Iterator<Item = Finding> {
         let mut machines: BTreeMap<&str, Vec<&NodeStatus>> = BTreeMap::new();
-        let is_real =
-            |node: &&&NodeStatus| node.address.parse::<tidelog::Address>().is_ok_and(|it| !it.is_loopback());
+        let is_real = |node: &&&NodeStatus| {
+            node.address.parse::<tidelog::reads::Address>().is_ok_and(|it| !it.is_loopback())
+        };
         for node in self.up.values().filter(is_real).filter(|node| !node.boot_id.is_empty()) {
             machines.entry(&node.boot_id).or_default().push(node);
         }
@@ -534,7 +535,7 @@ fn can_write(node: &NodeStatus) -> bool {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use tidelog::FollowerStatus;
+    use tidelog::status::FollowerStatus;
     use tidelog_types::{Generation, filled};
 
     /// Four nodes. The nodes 1 to 3 have the core and one partition, and node 1 leads both.

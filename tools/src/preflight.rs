@@ -91,7 +91,7 @@ impl Preflight {
     /// # Errors
     /// If `dir` is not there or cannot be written to.
     pub(crate) fn measure(dir: &Path, config: &Config) -> Result<Preflight, IoError> {
-        let plan = tidelog::io_plan(config);
+        let plan = tidelog::hosting::io_plan(config);
         let found = probe(dir, &plan.options)?;
         let sync = measure_sync(dir, WRITE_BYTES, WRITES)?;
         let (machine, storage, space) = (Machine::read(), Storage::of(dir), DiskSpace::of(config).ok());

@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 use std::task::Poll;
 use std::time::Duration;
 use tidelog::internal::request::Reply;
-use tidelog::{NodeStatus, PartitionStatus};
+use tidelog::status::{NodeStatus, PartitionStatus};
 use tidelog_bench::clock;
 use tidelog_net::client::Admin;
-use tidelog_net::{Client, ClientRequest, Error, Target};
+use tidelog_net::reads::Target;
+use tidelog_net::{Client, ClientRequest, Error};
 use tidelog_types::{Address, NodeId, PartitionId, filled};
 
 /// How long a node usually has to answer.

@@ -4,9 +4,10 @@ use crate::machine::RecordCounter;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::Path;
+use tidelog::LogOptions;
 use tidelog::config::Config;
+use tidelog::embedded::MachineFactory;
 use tidelog::internal::Options;
-use tidelog::{LogOptions, MachineFactory};
 use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
 
 /// Records in a round of the larger load.

@@ -119,7 +119,7 @@ pub(crate) fn run_idle(count: u64) {
         let (io, process) =
             (Box::new(UncountedIo(world.node(node.0))), nodes.running.entry(node.0).or_default());
         process
-            .open_shard(io, options, transport, Commands::none(), tidelog::no_machines())
+            .open_shard(io, options, transport, Commands::none(), tidelog::embedded::no_machines())
             .expect("the node opens in an empty directory");
     }
     pass(&mut nodes, 2 * SECOND_NS);

@@ -10,11 +10,12 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use tidelog::hosting::{AlignedBuf, BufferPool};
 use tidelog::internal::engine::{Handles, commands};
 use tidelog::internal::request::Reply;
 use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Node, Options, Turn};
-use tidelog::{AlignedBuf, Appended, Batch, BufferPool, Partition, PartitionId, Pending};
+use tidelog::{Appended, Batch, Partition, PartitionId, Pending};
 use tidelog_io::{Io, Wait};
 use tidelog_metadata::{Command, LogSpec, Outcome};
 use tidelog_net::{ClientOptions, ClientRequest};
@@ -181,7 +182,7 @@ impl RemoteLoad {
             nodes.settle(&mut client);
             let replies = exchange(&mut client, nodes, [ClientRequest::command(&create)]);
             let [Reply::Appended { result, .. }] = &replies[..] else { panic!("a command got {replies:?}") };
-            match result.as_deref().and_then(Outcome::decode) {
+            match result.as_deref().ok().and_then(Outcome::decode) {
                 Some(Outcome::Log(view)) => break view.info,
                 Some(Outcome::NotYet(_)) | None => {}
                 Some(other) => panic!("the log was not created: {other:?}"),

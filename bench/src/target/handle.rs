@@ -14,25 +14,25 @@ use core::task::{Context, Poll, Waker};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Wake;
 use std::thread::Thread;
-use tidelog::{Appended, Error, Offsets, Partition, Pending, Writer};
+use tidelog::{Appended, Error, Partition, Pending, Writer};
 
 /// Starts the append of a record, which comes with its tag.
-type Start<T> = Box<dyn FnMut(u64, Bytes) -> Result<Pending<T>, Error>>;
+type Start = Box<dyn FnMut(u64, Bytes) -> Result<Pending<Appended>, Error>>;
 
 /// Appends whose answers are futures.
-pub struct HandleTarget<T> {
-    start: Start<T>,
+pub struct HandleTarget {
+    start: Start,
     woken: Arc<WokenSlots>,
     batch: Vec<usize>,
-    slots: Vec<Slot<T>>,
+    slots: Vec<Slot>,
     free: Vec<usize>,
     done: Vec<RecordResult>,
 }
 
 /// Room for one record in flight.
-struct Slot<T> {
+struct Slot {
     tag: u64,
-    answer: Option<Pending<T>>,
+    answer: Option<Pending<Appended>>,
     waker: Waker,
 }
 
@@ -63,7 +63,7 @@ impl Wake for SlotWaker {
     }
 }
 
-impl HandleTarget<Appended> {
+impl HandleTarget {
     /// Appends to `partitions` in turn. The writers are spread over `lanes` connections to each node. The thread that
     /// calls this is the one that drives the load.
     pub fn of_partitions(partitions: Vec<Partition>, lanes: u32) -> Self {
@@ -76,18 +76,14 @@ impl HandleTarget<Appended> {
             })
         }))
     }
-}
 
-impl HandleTarget<Offsets> {
     /// Sends through `writers` in turn. The thread that calls this is the one that drives the load.
     pub fn of_writers(writers: Vec<Writer>) -> Self {
         let mut writers = Rotation::new(writers);
         HandleTarget::new(Box::new(move |_, payload| writers.next().try_send(payload)))
     }
-}
 
-impl<T> HandleTarget<T> {
-    fn new(start: Start<T>) -> Self {
+    fn new(start: Start) -> Self {
         HandleTarget {
             start,
             woken: Arc::new(WokenSlots { slots: Mutex::new(Vec::new()), thread: std::thread::current() }),
@@ -122,7 +118,7 @@ impl<T> HandleTarget<T> {
     }
 }
 
-impl<T> Target for HandleTarget<T> {
+impl Target for HandleTarget {
     fn submit(&mut self, tag: u64, payload: Bytes) {
         let answer = match (self.start)(tag, payload) {
             Ok(answer) => answer,

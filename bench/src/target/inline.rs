@@ -14,13 +14,13 @@ use core::time::Duration;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use tidelog::config::Config;
+use tidelog::embedded::no_machines;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::openings::PeerOpenings;
 use tidelog::internal::request::{Request, Response, Write};
 use tidelog::internal::transport::{ClientRef, PeerMessage, PeerShard, Transport, TransportEvent};
 use tidelog::internal::{Commands, Node, Options, Turn};
-use tidelog::no_machines;
 use tidelog_io::{Completion, DirectoryLock, Io, Wait, lock_directory};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
@@ -47,7 +47,7 @@ impl Transport for MailboxTransport {
     fn excluded(&mut self, _: &mut dyn tidelog_io::Io) {}
     fn report_violation(&mut self, _: &mut dyn tidelog_io::Io, _: NodeId, _: PartitionId, _: &str) {}
     fn follow(&mut self, _: &mut dyn Io, _: &AddressBook) {}
-    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: tidelog::Address) {}
+    fn seek(&mut self, _: &mut dyn Io, _: NodeId, _: tidelog::reads::Address) {}
     fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<TransportEvent>) {}
     fn tick(&mut self, _: &mut dyn Io, events: &mut Vec<TransportEvent>) {
         let requests = &mut self.0.borrow_mut().requests;
@@ -94,7 +94,7 @@ impl InlineTarget {
     /// If the node cannot be opened.
     pub fn open(config: &Config) -> Result<InlineTarget, BenchError> {
         let lock = lock_directory(&config.node.data_dir).map_err(|e| BenchError::Target(e.to_string()))?;
-        let mut io = tidelog::io_plan(config).open()?;
+        let mut io = tidelog::hosting::io_plan(config).open()?;
         let mailbox = Rc::new(RefCell::new(Mailbox::default()));
         let desk = Box::new(MailboxTransport(Rc::clone(&mailbox)));
         let node = Node::open(&mut *io, Options::from(config), desk, Commands::none(), no_machines())?;

@@ -6,7 +6,8 @@ use crate::clock::{self, Moment};
 use crate::error::BenchError;
 use crate::load::{Outcome, RecordResult, Target};
 use bytes::Bytes;
-use tidelog::{Cluster, Completed, Partition, RequestQueue};
+use tidelog::writes::{Completed, RequestQueue};
+use tidelog::{Cluster, Partition};
 
 /// An engine in this process, used through its request queue.
 pub struct QueueTarget {

@@ -6,7 +6,9 @@ use crate::error::{BenchError, cannot};
 use crate::load::{Outcome, RecordResult, Target};
 use bytes::Bytes;
 use core::ops::Range;
-use tidelog::{Cluster, Completed, Level, Offset, Page, PartitionId, RequestQueue};
+use tidelog::reads::Page;
+use tidelog::writes::{Completed, RequestQueue};
+use tidelog::{Cluster, Level, Offset, PartitionId};
 use tidelog_net::client::wire::{ClientRequest, Reply};
 
 /// The reads of a load. Each reader goes through the records in order, from its own start, and then begins again.
@@ -15,7 +17,7 @@ pub struct Reads {
     /// The partition.
     pub partition: PartitionId,
     /// The node that is asked.
-    pub node: tidelog::Target,
+    pub node: tidelog::reads::Target,
     /// How fresh the reads are.
     pub level: Level,
     /// The records of one read.

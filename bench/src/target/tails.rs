@@ -12,7 +12,9 @@ use crate::payload::STAMP_BYTES;
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::BTreeMap;
-use tidelog::{At, Cluster, Completed, Level, PartitionId, RequestQueue};
+use tidelog::positions::At;
+use tidelog::writes::{Completed, RequestQueue};
+use tidelog::{Cluster, Level, PartitionId};
 use tidelog_net::client::wire::{ClientRequest, Read, Reply, Request, Until, WaitPolicy};
 
 /// Most bytes of an answer.
@@ -25,7 +27,7 @@ const TAIL: u64 = u64::MAX;
 /// A writer and the tails of one partition.
 pub struct TailsTarget {
     partition: PartitionId,
-    node: tidelog::Target,
+    node: tidelog::reads::Target,
     tails: u32,
     queue: RequestQueue<Reply>,
     /// The records on their way, by their stamps: the tag, and the tails that lack the record.
@@ -42,7 +44,7 @@ impl TailsTarget {
     pub fn open(
         cluster: &Cluster,
         (partition, from): (PartitionId, At),
-        node: tidelog::Target,
+        node: tidelog::reads::Target,
         tails: u32,
         in_flight_max: u32,
     ) -> Result<TailsTarget, BenchError> {

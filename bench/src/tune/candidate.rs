@@ -64,7 +64,7 @@ pub(super) fn all() -> Vec<Candidate> {
 
 /// Returns the candidates that can have an effect on this host.
 pub(super) fn for_host(base: &Config, cores: usize) -> Vec<Candidate> {
-    let sync = tidelog::io_plan(base).options.sync;
+    let sync = tidelog::hosting::io_plan(base).options.sync;
     let has_effect = |candidate: &Candidate| {
         let Ok(config) = candidate.on(base) else { return false };
         match candidate.values[0] {
@@ -75,7 +75,7 @@ pub(super) fn for_host(base: &Config, cores: usize) -> Vec<Candidate> {
             }
             ("wal.sync", "dsync") => sync != SyncMode::Dsync,
             ("wal.sync", _) => sync != SyncMode::Fdatasync,
-            ("io.polled", _) => tidelog::io_plan(&config).options.polled,
+            ("io.polled", _) => tidelog::hosting::io_plan(&config).options.polled,
             _ => true,
         }
     };

@@ -213,7 +213,7 @@ impl Append {
         if let AppendPath::Baseline { which, depth } = self.way {
             let workplace =
                 WorkDir::new(&config.node.data_dir, baseline::FILE_BYTES + crate::device::FILE_BYTES)?;
-            let plan = tidelog::io_plan(config);
+            let plan = tidelog::hosting::io_plan(config);
             let target = which.open(workplace.path(), plan.back_end, plan.options.sync, depth)?;
             return Ok((workplace, target));
         }

@@ -77,7 +77,7 @@ impl Failover {
             nodes.restart()?;
             // A linearizable read at the node waits until it has caught up.
             let end = partition.describe().wait().map_err(cannot("find the new leader"))?.bounds.end;
-            let back = partition.at(tidelog::Target::Node(leader)).within(CATCH_UP_MAX);
+            let back = partition.at(tidelog::reads::Target::Node(leader)).within(CATCH_UP_MAX);
             back.read_page(end.., Level::Linearizable)
                 .wait()
                 .map(drop)

@@ -14,8 +14,9 @@ use crate::payload::{Payloads, Stamp};
 use crate::progress::Progress;
 use crate::site::{Processes, SystemUnderTest};
 use crate::target::HandleTarget;
+use tidelog::Partition;
 use tidelog::config::unit::size_text;
-use tidelog::{Offsets, Partition, WriterOptions};
+use tidelog::writes::WriterOptions;
 
 /// The bytes that the log of a run keeps by default. Older records are removed, so that the WAL reuses its segments as
 /// that of a node in service does.
@@ -64,11 +65,7 @@ fn payloads(bytes: usize) -> Result<Payloads, BenchError> {
 }
 
 /// Takes over the partitions with writers whose buffers hold all records in flight.
-fn writers(
-    partitions: &[Partition],
-    pace: Pace,
-    payload_bytes: usize,
-) -> Result<HandleTarget<Offsets>, BenchError> {
+fn writers(partitions: &[Partition], pace: Pace, payload_bytes: usize) -> Result<HandleTarget, BenchError> {
     let buffer_bytes = (pace.in_flight_max() as usize + 1) * 2 * record_bytes(payload_bytes) as usize;
     let options = || WriterOptions::take_over().buffer_bytes(buffer_bytes);
     let opening: Vec<_> = partitions.iter().map(|partition| partition.writer_with(options())).collect();

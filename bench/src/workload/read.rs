@@ -11,7 +11,8 @@ use crate::target::{Reads, ReadsTarget};
 use core::time::Duration;
 use tidelog::config::Switch;
 use tidelog::config::unit::{duration_text, size_text};
-use tidelog::{Level, NodeId, Target};
+use tidelog::reads::Target;
+use tidelog::{Level, NodeId};
 
 /// The size of one read of a scan.
 const PAGE_BYTES: u64 = 1 << 20;
@@ -123,9 +124,7 @@ impl Read {
             Freshness::Linearizable => Level::Linearizable,
             Freshness::Lease => Level::Lease,
             Freshness::Stale(most) => Level::Stale(most),
-            Freshness::Session => {
-                Level::Session(partition.token(last.position).expect("a node has answered"))
-            }
+            Freshness::Session => partition.token(&last).level(),
         };
         let node = self.node.map_or(Target::Leader, Target::Node);
         // This read waits until the node has all records, and fails if there is no such node.

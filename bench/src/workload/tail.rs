@@ -8,7 +8,8 @@ use crate::report::{Report, Round, Workload};
 use crate::rounds::{Run, shape};
 use crate::site::LogRequirements;
 use crate::target::TailsTarget;
-use tidelog::{Level, NodeId, Target};
+use tidelog::reads::Target;
+use tidelog::{Level, NodeId};
 
 /// Most tails. They share one connection, whose requests a node limits.
 pub const TAILS_MAX: u32 = 4000;

@@ -11,7 +11,8 @@
 //! A `Responder` that is dropped without an answer answers *unknown*, so no caller waits for ever. No waker is woken or
 //! dropped under a lock, because that may run or drop a task with another answer in the same place.
 
-use crate::{Completed, Error};
+use crate::Error;
+use crate::writes::Completed;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -139,7 +140,11 @@ impl Responder {
         let appended = || {
             let start = end;
             end = start.plus(each);
-            Ok(Reply::Appended { offsets: Offsets { start, end }, position, result: None })
+            Ok(Reply::Appended {
+                offsets: Offsets { start, end },
+                position,
+                result: Err(tidelog_protocol::NoResult::NoStateMachine),
+            })
         };
         self.put(appended, Monotonic(0), |waker| wakers.push(waker));
     }

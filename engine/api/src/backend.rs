@@ -9,7 +9,8 @@ pub use crate::own_thread::{HostThread, assert_may_wait, enter_node_thread, on_s
 pub use crate::waiting::{Turns, offer_turns};
 pub use crate::writer::WriterCore;
 
-use crate::{Pending, Target};
+use crate::Pending;
+use crate::reads::Target;
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_io::Waker;

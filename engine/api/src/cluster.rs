@@ -1,8 +1,11 @@
 //! [`Cluster`]: the logs of a cluster, by their names.
 
 use crate::backend::{Backend, Via, send};
+use crate::logs::{LogChange, PerPartition};
 use crate::partition::{answered, appended};
-use crate::{Error, Log, LogChange, LogOptions, Partition, Pending, PerPartition, RequestQueue, Target};
+use crate::reads::Target;
+use crate::writes::RequestQueue;
+use crate::{Error, Log, LogOptions, Partition, Pending};
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_metadata::{
@@ -59,7 +62,7 @@ impl Cluster {
     /// # let dir = tempfile::tempdir()?;
     /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
     /// # let cluster = engine.cluster();
-    /// use tidelog::{Error, LogChange, LogOptions};
+    /// use tidelog::{Error, LogOptions, logs::LogChange};
     /// let orders = cluster.create_log("orders", LogOptions::until_trimmed().partitions(4)).wait()?;
     /// orders.partition_for("customer 7").append("two apples").wait()?;
     ///
@@ -277,8 +280,8 @@ impl CoreCall {
 
     async fn command(&self, command: Command) -> Result<LogView, Error> {
         let request = Request::Write(Write::Command { command: command.encode().into() });
-        let outcome =
-            self.repeat(request, |reply| match appended(reply)?.result.as_deref().map(Outcome::decode) {
+        let outcome = self.repeat(request, |reply| {
+            match appended(reply)?.result.as_deref().ok().map(Outcome::decode) {
                 Some(Some(Outcome::Log(view))) => Ok(Ok(view)),
                 // An earlier try may itself have changed the version. The outcome then stays unknown.
                 Some(Some(Outcome::LogRefused(changed @ LogRefusal::Changed { .. }))) => Err(changed.into()),
@@ -293,7 +296,8 @@ impl CoreCall {
                         "the consistent core has the command, but its outcome is not known. Give it again";
                     Err(Error::Unknown { why: why.into() })
                 }
-            });
+            }
+        });
         Ok(outcome.await??)
     }
 

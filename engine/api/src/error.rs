@@ -10,7 +10,7 @@ use tidelog_types::InvalidName;
 #[non_exhaustive]
 pub enum Error {
     /// A node refused the request. A client has already tried again where that helps; an embedded node has not, see
-    /// [`Error::is_transient`].
+    /// [`Error::retry`].
     #[error(transparent)]
     Refused(RequestError),
     /// The request was sent, and no answer said whether it took effect: the record may or may not be in the
@@ -69,9 +69,41 @@ pub enum Error {
     },
 }
 
+/// The advice of an [`Error`] about sending its request again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Retry {
+    /// Nothing was done, and the cause may pass. Send the request again after a pause.
+    Later,
+    /// The request may have taken effect. Send it again only if a second copy does no harm: a read, a trim, or an append in a session.
+    IfRepeatable,
+    /// The same request would fail again. Something else must change first.
+    No,
+}
+
 impl Error {
+    /// Says whether to send the request again. An error of a send has ended its [`Writer`](crate::Writer), so a retry needs a new one.
+    ///
+    /// # Examples
+    /// ```
+    /// use tidelog::{Error, RequestError, Retry};
+    /// assert_eq!(Error::Full.retry(), Retry::Later);
+    /// assert_eq!(Error::Unknown { why: "the connection broke".into() }.retry(), Retry::IfRepeatable);
+    /// assert_eq!(Error::Refused(RequestError::LogDeleted).retry(), Retry::No);
+    /// ```
+    pub const fn retry(&self) -> Retry {
+        match self {
+            Error::Unknown { .. } | Error::Incomplete { .. } => Retry::IfRepeatable,
+            Error::Refused(RequestError::SessionsFull { .. }) | Error::Log(LogRefusal::Deleting { .. }) => {
+                Retry::Later
+            }
+            _ if self.is_worth_a_retry() => Retry::Later,
+            _ => Retry::No,
+        }
+    }
+
     /// Whether the error is transient: there was no leader, or the nodes were busy. Nothing was done, and the same
     /// request may succeed later.
+    #[doc(hidden)]
     pub const fn is_transient(&self) -> bool {
         use RequestError::{Busy, NotLeader, Unavailable};
         matches!(
@@ -98,13 +130,7 @@ impl Error {
     /// Whether a request that is safe to repeat, such as a read or a trim, should be sent again after a pause. Unlike
     /// [`Self::is_transient`], this includes unknown outcomes and partitions that a node does not know yet. It excludes an
     /// embedded node that has stopped.
-    ///
-    /// # Examples
-    /// ```
-    /// use tidelog_api::{Error, RequestError};
-    /// assert!(Error::Unknown { why: "the connection broke".into() }.is_worth_a_retry());
-    /// assert!(!Error::Refused(RequestError::LogDeleted).is_worth_a_retry());
-    /// ```
+    #[doc(hidden)]
     pub const fn is_worth_a_retry(&self) -> bool {
         match self {
             // Only an embedded node reports this, and it does not come back.

@@ -2,7 +2,10 @@
 
 use crate::backend::{Backend, Via, send};
 use crate::pending::ReplyMapper;
-use crate::{Error, LogPosition, Pending, Reader, Tail, Target, Writer, WriterOptions};
+use crate::reads::{Reader, Tail, Target};
+use crate::token::Place;
+use crate::writes::WriterOptions;
+use crate::{Error, Pending, Token, Writer};
 use bytes::Bytes;
 use core::ops::RangeBounds;
 use core::time::Duration;
@@ -105,14 +108,14 @@ impl Partition {
     }
 
     /// Appends a batch at most once under (session, sequence). A retry gets the offsets of the first try, and its
-    /// result only if the leader has not applied the entry yet.
+    /// result [while that is kept](crate::NoResult::Forgotten). A [`Writer`] does all this by itself.
     ///
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
     /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
     /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
-    /// use tidelog::{Sequence, SessionKey, SessionRef};
+    /// use tidelog::writes::{Sequence, SessionKey, SessionRef};
     /// let session = orders.open_session(SessionKey(7)).wait()?;
     /// let first = SessionRef { session, sequence: Sequence(1) };
     /// let at = orders.append_once(first, "two apples").wait()?;
@@ -136,7 +139,7 @@ impl Partition {
     /// # let dir = tempfile::tempdir()?;
     /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
     /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
-    /// use tidelog::{AppendOptions, RequestError};
+    /// use tidelog::{RequestError, writes::AppendOptions};
     /// let read = orders.append("two apples").wait()?;
     /// let behind_it = AppendOptions::new().expect(read.end());
     /// let first = orders.append_with(behind_it, "three apples").wait()?;
@@ -210,42 +213,30 @@ impl Partition {
         self.request(request, answered).without_effect()
     }
 
-    /// Returns the token of an acknowledged entry. A read at [`Level::Session`] with this token reflects that entry on
-    /// every replica. Returns `None` before a client has reached a node, or before an embedded node has opened its WAL.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
-    /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
-    /// use tidelog::Level;
-    /// let at = orders.append("two apples").wait()?;
-    /// let token = orders.token(at.position).expect("a node has answered").to_string(); // for a user to keep
-    /// let read = orders.read(at.offsets).level(Level::Session(token.parse()?)).wait()?;
-    /// assert_eq!(read[0].payload, "two apples");
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn token(&self, at: Position) -> Option<ReadToken> {
-        self.backend.cluster_tag().map(|cluster| ReadToken::new(cluster, self.id, at))
+    /// Returns the place behind an [`Appended`] or a [`Record`](crate::Record), in the form that a program stores. [`Token`] has an example.
+    pub fn token(&self, place: impl Into<Place>) -> Token {
+        let Place(at, entry) = place.into();
+        Token { log: self.log, partition: self.id, at, entry: entry.and_then(|entry| self.read_token(entry)) }
     }
 
-    /// Returns a place of this partition in a form that a program can store.
-    pub fn position(&self, at: At) -> LogPosition {
-        LogPosition { log: self.log, partition: self.id, at }
+    /// Returns `None` before a client has reached a node, or before an embedded node has opened its WAL.
+    #[doc(hidden)]
+    pub fn read_token(&self, entry: Position) -> Option<ReadToken> {
+        self.backend.cluster_tag().map(|cluster| ReadToken::new(cluster, self.id, entry))
     }
 
-    /// Returns the place of a stored position. A read, a trim, a cursor or an append with that place fails with
+    /// Returns the place of a stored token. A read, a trim, a cursor or an append with that place fails with
     /// [`Diverged`](crate::RequestError::Diverged) if the log has lost records below it.
     ///
     /// # Errors
-    /// If the position belongs to another log or partition.
-    pub fn resolve(&self, position: LogPosition) -> Result<At, Error> {
-        let is_known = ![self.log, position.log].contains(&LogId::default());
-        if position.partition == self.id && (position.log == self.log || !is_known) {
-            return Ok(position.at);
+    /// If the token belongs to another log or partition.
+    pub fn resolve(&self, token: Token) -> Result<At, Error> {
+        let is_known = ![self.log, token.log].contains(&LogId::default());
+        if token.partition == self.id && (token.log == self.log || !is_known) {
+            return Ok(token.at);
         }
         let why = format!(
-            "the position {position} belongs to another log or partition, perhaps to a deleted log of this name"
+            "the token {token} belongs to another log or partition, perhaps to a deleted log of this name"
         );
         Err(Error::invalid(InvalidReason::Token, why))
     }
@@ -362,7 +353,7 @@ impl Partition {
     // --- replicas ----------------------------------------------------------------------------------------
 
     /// Changes the members of the partition. `expect` is the id of the configuration that the new one follows
-    /// ([`PartitionStatus::configuration`](crate::PartitionStatus)). Returns the position of the new configuration's
+    /// ([`PartitionStatus::configuration`](crate::status::PartitionStatus)). Returns the position of the new configuration's
     /// entry when it is committed. If the voters change, the leader completes the change by itself right after that.
     ///
     /// A node becomes a learner first, and a voter when it has caught up.

@@ -4,7 +4,8 @@
 
 use crate::backend::Via;
 use crate::reader::{PageFetcher, ReadProgress, unreadable};
-use crate::{Blocking, Error, Partition, Target};
+use crate::reads::{Blocking, Target};
+use crate::{Error, Partition};
 use core::future::poll_fn;
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
@@ -81,7 +82,7 @@ pub enum TailError {
 /// # let dir = tempfile::tempdir()?;
 /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
 /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
-/// use tidelog::{Start, TailEvent};
+/// use tidelog::reads::{Start, TailEvent};
 /// orders.append("two apples").wait()?;
 /// for next in orders.tail(Start::First) { // a task: while let Some(next) = tail.next().await
 ///     match next? {

@@ -41,7 +41,7 @@ pub use operation::{Bounds, Cursor, Description, Expiry, Operation, TakenOver};
 pub use profile::{AuditPolicy, Cost, Permission, Place, RequestProfile, STATUS_CHARGE};
 pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
-pub use reply::{Appended, DamagedAnswer, Page, Record, Records, Reply, Response};
+pub use reply::{Appended, DamagedAnswer, NoResult, Page, Record, Records, Reply, Response};
 pub use report::{Metrics, PeerReport, ReplicaCounts, ShardReport, Storage, Symptom, SymptomKind, Traffic};
 pub use request::{Conditions, Export, Level, Read, Request, Start, Until, WaitPolicy, Write, read_bounds};
 pub use routes::{Host, PartitionRoute, Routes};

@@ -22,8 +22,8 @@ pub enum Reply {
         offsets: Offsets,
         /// The entry that holds the batch.
         position: Position,
-        /// The answer of the partition's state machine to the last record, if there is one.
-        result: Option<Bytes>,
+        /// The answer of the partition's state machine to the batch.
+        result: Result<Bytes, NoResult>,
     },
     /// The session is open.
     SessionOpened {
@@ -53,6 +53,45 @@ pub enum Reply {
     Status(Box<NodeStatus>),
 }
 
+/// The reason why an acknowledged append has no result. **Its records are in the log**, and every replica applies them once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum NoResult {
+    /// The partition has no state machine, or had none when a writer packed this send with others.
+    #[error("the records are in the log, and have no result: the partition has no state machine")]
+    NoStateMachine = 0,
+    /// The result has more than 32 KiB.
+    #[error("the records are applied, but their result has more than 32 KiB: fetch it in pieces, by queries")]
+    TooLarge = 1,
+    /// The leader could not apply the entry: it was deposed, or its state machine has stopped. A retry in the session may get
+    /// the result. A writer has tried that.
+    #[error(
+        "the records are in the log, but their leader could not apply them: query the state for their effect"
+    )]
+    NotApplied = 2,
+    /// The client's unread answers take all of its share of the node's memory. A retry may get the result, as above.
+    #[error(
+        "the records are applied, but the node had no memory for their result: have fewer appends in flight"
+    )]
+    NoRoom = 3,
+    /// This is a retry, and the leader no longer has the result. Each shard keeps the newest 16 MiB of results, in memory.
+    #[error(
+        "the records were applied earlier, and their result is no longer kept: query the state for their effect"
+    )]
+    Forgotten = 4,
+}
+
+impl NoResult {
+    /// The reasons in the order of their codes.
+    pub(crate) const ALL: [NoResult; 5] = [
+        NoResult::NoStateMachine,
+        NoResult::TooLarge,
+        NoResult::NotApplied,
+        NoResult::NoRoom,
+        NoResult::Forgotten,
+    ];
+}
+
 /// A batch that was appended. It dereferences to the [`Position`] of its entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -61,17 +100,13 @@ pub struct Appended {
     pub offsets: Offsets,
     /// The entry that holds the batch. Small appends may share an entry, so only offsets tell records apart.
     pub position: Position,
-    /// The bytes that the partition's state machine returned for the last record; they may be empty.
-    ///
-    /// It is `None` if the partition has no state machine, if the leader did not apply the record while the request
-    /// waited, or if there was no room for the result. `docs/guarantees.md` lists the cases. The record is in the log
-    /// all the same, and every replica applies it once.
-    pub result: Option<Bytes>,
+    /// The bytes that the partition's state machine has set for the batch, which may be empty, or the reason why there are none.
+    pub result: Result<Bytes, NoResult>,
 }
 
 impl Appended {
     /// A batch in the entry at `position`, with the state machine's result.
-    pub fn new(offsets: Offsets, position: Position, result: Option<Bytes>) -> Appended {
+    pub fn new(offsets: Offsets, position: Position, result: Result<Bytes, NoResult>) -> Appended {
         Appended { offsets, position, result }
     }
 

@@ -28,7 +28,8 @@ use crate::runtime::{self, MakeTransport, OpenedNode, UnstartedShard};
 use crate::shard::MachineFactory;
 use std::sync::Arc;
 use tidelog_api::backend::{Clock, Via, send};
-use tidelog_api::{Cluster, Partition, Pending, RequestQueue};
+use tidelog_api::writes::RequestQueue;
+use tidelog_api::{Cluster, Partition, Pending};
 use tidelog_io::Waker;
 use tidelog_types::{Monotonic, PartitionId};
 
@@ -79,7 +80,7 @@ impl Engine {
     /// use tidelog::{Engine, config::Config, machines};
     /// let engine = Engine::open_with(Config::single(dir.path()), machines(|_| Some(Counter(0))))?;
     /// let at = engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
-    /// assert_eq!(at.result.as_deref(), Some(&b"1"[..]));
+    /// assert_eq!(at.result?, "1");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Error> {
@@ -87,7 +88,7 @@ impl Engine {
     }
 
     /// Prepares a single node, as [`Self::open_with`] does, whose shards the program runs on its own threads. Returns
-    /// the future of the engine, and the shards in their order. [`Shard`](crate::Shard) has an example.
+    /// the future of the engine, and the shards in their order. [`Shard`](crate::hosting::Shard) has an example.
     ///
     /// This call checks the configuration, and creates and locks the data directory, with blocking calls. The shards do
     /// all else in their turns. `node.cores`, `io.spin` and `io.polled` have no effect on them.

@@ -186,12 +186,12 @@ impl HubState {
 }
 
 /// A subscription, from [`crate::Engine::events`]. A thread uses it as a blocking iterator, and a task as a
-/// [`Stream`](crate::Stream), or through [`Events::recv`]. It ends after [`Event::Stopped`]. Dropping it ends the subscription. It does not keep the engine
+/// [`Stream`](crate::reads::Stream), or through [`Events::recv`]. It ends after [`Event::Stopped`]. Dropping it ends the subscription. It does not keep the engine
 /// open.
 ///
 /// # Examples
 /// ```
-/// use tidelog::{Engine, Event, config::Config};
+/// use tidelog::{Engine, config::Config, embedded::Event};
 /// # let dir = tempfile::tempdir()?;
 /// let engine = Engine::open(Config::single(dir.path()))?;
 /// let (events, mut of_a_task) = (engine.events(64), engine.events(64));
@@ -224,7 +224,7 @@ impl Events {
         std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// Polls for the next event, as [`Stream::poll_next`](crate::Stream::poll_next) does. Yields `None` after the last event.
+    /// Polls for the next event, as [`Stream::poll_next`](crate::reads::Stream::poll_next) does. Yields `None` after the last event.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Event>> {
         if let Poll::Ready(next) = self.take() {
             return Poll::Ready(next);

@@ -97,7 +97,7 @@ pub enum Error {
     /// A child that was forked without exec tried to close its parent's node, or to wait for it.
     #[error("the node belongs to the parent of this forked process: open a node or a client after the fork")]
     Forked,
-    /// The program dropped a [`Shard`](crate::Shard) or an [`UnstartedShard`](crate::UnstartedShard) before its end.
+    /// The program dropped a [`Shard`](crate::hosting::Shard) or an [`UnstartedShard`](crate::hosting::UnstartedShard) before its end.
     /// Acknowledged records are in the log.
     #[error(
         "shard {shard} was dropped before it had ended: call stop(), and turn every shard until it has ended"

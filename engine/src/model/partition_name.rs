@@ -2,7 +2,7 @@
 
 use tidelog_types::{LogName, PartitionId};
 
-/// A partition, as a [`MachineFactory`](crate::MachineFactory) learns it.
+/// A partition, as a [`MachineFactory`](crate::embedded::MachineFactory) learns it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PartitionName {

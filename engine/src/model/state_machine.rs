@@ -13,11 +13,12 @@
 //! The design follows the on-disk state machines of dragonboat (<https://github.com/lni/dragonboat>).
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Cursor, Read};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{
@@ -68,14 +69,14 @@ pub type Snapshot = Box<dyn Read + Send>;
 /// # let dir = tempfile::tempdir()?;
 /// let engine = Engine::open_with(Config::single(dir.path()), tidelog::machines(|_| Some(Size::default())))?;
 /// let at = engine.partition_by_id(PartitionId(0)).append("two apples").wait()?;
-/// assert_eq!(at.result.as_deref(), Some(&10u64.to_le_bytes()[..]));
+/// assert_eq!(at.result?[..], 10u64.to_le_bytes());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub trait StateMachine: Any + Send {
     /// Opens the state, and says what it holds. This is the first call. A state in memory keeps the default.
     ///
     /// The node refuses a state of another cluster, partition or history, and ends with
-    /// [`RecoveryReason::StateMachine`](crate::RecoveryReason::StateMachine).
+    /// [`RecoveryReason::StateMachine`](crate::embedded::RecoveryReason::StateMachine).
     ///
     /// # Errors
     /// [`MachineError::Rebuild`] if the state is damaged. [`Self::install`] is then the next call.
@@ -123,6 +124,8 @@ pub trait StateMachine: Any + Send {
 
     /// Answers a query about the current state, from [`crate::Partition::query`]. `answer` is empty, and takes at most
     /// [`RESULT_BYTES_MAX`] bytes. Returns `false` if the query is not understood, which is reported to the caller.
+    ///
+    /// A panic fails only this query. Entries wait for the query that is running, and for none that is queued.
     fn query(&self, query: &[u8], answer: &mut Vec<u8>) -> bool {
         let _ = (query, answer);
         false
@@ -268,7 +271,7 @@ pub struct Results {
 impl Results {
     /// Sets the result of an entry of this batch. The caller that appended it gets the result as
     /// [`crate::Appended::result`], if it still waits. The default is an empty result. One that is longer than
-    /// [`RESULT_BYTES_MAX`] bytes is not sent.
+    /// [`RESULT_BYTES_MAX`] bytes becomes [`NoResult::TooLarge`](crate::NoResult::TooLarge).
     pub fn set(&mut self, entry: &Entry<'_>, result: impl AsRef<[u8]>) {
         let (result, start) = (result.as_ref(), self.bytes.len());
         let Some(place) = self.slot(entry.index).and_then(|slot| self.places.get_mut(slot)) else { return };
@@ -337,10 +340,10 @@ impl std::fmt::Display for MachineError {
 }
 
 /// Makes a snapshot of files whose present bytes do not change any more. It copies nothing. The files are opened now, so
-/// they may be removed while the snapshot is read. [`unpack`] restores them.
+/// they may be removed while the snapshot is read. [`unpack`] restores them side by side. [`files_below`] keeps directories.
 ///
 /// # Errors
-/// If a file cannot be opened, or its name is not UTF-8.
+/// If a file cannot be opened, its name is not UTF-8, or two files have the same name.
 ///
 /// # Examples
 /// ```
@@ -355,10 +358,49 @@ impl std::fmt::Display for MachineError {
 /// # Ok::<(), std::io::Error>(())
 /// ```
 pub fn files(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> io::Result<Snapshot> {
-    let mut parts = Vec::new();
-    for path in paths {
-        let path = path.as_ref();
-        let name = path.file_name().and_then(|name| name.to_str()).ok_or(io::ErrorKind::InvalidFilename)?;
+    let named = |path: &Path| (path.file_name().unwrap_or_default().into(), path.into());
+    named_files(paths.into_iter().map(|path| named(path.as_ref())).collect())
+}
+
+/// Like [`files`], for paths that are relative to `dir`. [`unpack`] restores them with their directories.
+///
+/// # Errors
+/// As [`files`], and if a path leaves `dir` or has more than 255 bytes.
+///
+/// # Examples
+/// ```
+/// use tidelog::state_machine::{files, files_below, unpack};
+/// # let (here, there) = (tempfile::tempdir()?, tempfile::tempdir()?);
+/// # let (here, there) = (here.path(), there.path());
+/// let tables = ["users/1.sst", "orders/1.sst"];
+/// # for table in tables {
+/// #     std::fs::create_dir(here.join(table).parent().unwrap())?;
+/// #     std::fs::write(here.join(table), table)?;
+/// # }
+/// unpack(&mut files_below(here, tables)?, there)?;
+/// assert!(tables.iter().all(|table| std::fs::read_to_string(there.join(table)).unwrap() == *table));
+/// assert!(files(tables.map(|table| here.join(table))).is_err()); // both are called 1.sst
+/// # Ok::<(), std::io::Error>(())
+/// ```
+pub fn files_below(dir: &Path, paths: impl IntoIterator<Item = impl AsRef<Path>>) -> io::Result<Snapshot> {
+    named_files(paths.into_iter().map(|path| (path.as_ref().into(), dir.join(path))).collect())
+}
+
+/// Adds the name of a file to those of its snapshot.
+fn admit_name(names: &mut BTreeSet<PathBuf>, name: &Path) -> io::Result<()> {
+    let why = match name.components().all(|part| matches!(part, Component::Normal(_))) {
+        true if names.insert(name.into()) => return Ok(()),
+        true => "names two files of a snapshot: use `files_below`",
+        false => "is not a relative path within the directory of a snapshot",
+    };
+    Err(io::Error::new(io::ErrorKind::InvalidFilename, format!("{} {why}", name.display())))
+}
+
+fn named_files(files: Vec<(PathBuf, PathBuf)>) -> io::Result<Snapshot> {
+    let (mut parts, mut names) = (Vec::new(), BTreeSet::new());
+    for (name, path) in files {
+        admit_name(&mut names, &name)?;
+        let name = name.to_str().ok_or(io::ErrorKind::InvalidFilename)?;
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
         let name_bytes = u8::try_from(name.len()).map_err(|_| io::ErrorKind::InvalidFilename)?;
@@ -386,31 +428,32 @@ impl Read for SnapshotFileStream {
 }
 
 /// Writes the files of a snapshot that [`files`] has made into a directory, and makes them durable. The directory must not
-/// be the state's own: rename it or its files afterwards, so that the state changes atomically.
+/// be the state's own: rename it or its files afterwards, so that the state changes atomically. Files that an earlier,
+/// interrupted call has left there stay: remove the directory first.
 ///
 /// # Errors
 /// If the snapshot is of another format, or a file cannot be written.
 pub fn unpack(snapshot: &mut dyn Read, dir: &Path) -> io::Result<()> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let mut name_bytes = [0];
+    let create = |dir: &Path| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    create(dir)?;
+    let (mut name_bytes, mut names) = ([0], BTreeSet::new());
     while snapshot.read(&mut name_bytes)? > 0 {
         let (mut name, mut bytes) = (vec![0; name_bytes[0].into()], [0; 8]);
         snapshot.read_exact(&mut name)?;
         snapshot.read_exact(&mut bytes)?;
-        let name = String::from_utf8(name).ok().filter(|name| !name.contains('/'));
-        let file = File::options()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(dir.join(name.ok_or(io::ErrorKind::InvalidFilename)?))?;
+        let name = PathBuf::from(String::from_utf8(name).map_err(|_| io::ErrorKind::InvalidFilename)?);
+        admit_name(&mut names, &name)?;
+        create(dir.join(&name).parent().unwrap_or(dir))?;
+        let file =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(name))?;
         let (mut file, bytes) = (io::BufWriter::with_capacity(1 << 20, file), u64::from_le_bytes(bytes));
         if io::copy(&mut snapshot.take(bytes), &mut file)? < bytes {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         file.into_inner()?.sync_all()?;
     }
-    File::open(dir)?.sync_all()
+    let dirs = BTreeSet::from_iter(names.iter().flat_map(|name| name.ancestors().skip(1)));
+    dirs.into_iter().try_for_each(|below| File::open(dir.join(below))?.sync_all())
 }
 
 #[cfg(test)]

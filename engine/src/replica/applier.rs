@@ -5,16 +5,19 @@
 //! appender waits is answered without a result. That happens if it was applied before a retry came, if it or an earlier
 //! entry is damaged here, if the state machine has stopped or is rebuilt, or if this node stops leading first.
 
+use super::Waiter;
 use super::machine::Machine;
+use super::slot::GuardedMachine;
 use super::stall::CoreStall;
 use super::waiters::WaitingList;
-use super::{AwaitedEntry, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
+use crate::mailbox::life_cycle::words;
 use crate::mailbox::marks::Marks;
 use crate::model::state_machine::{Results, StateMachine};
-use crate::request::{InvalidReason, Reply, RequestError, Response, UnavailableReason};
+use crate::request::{InvalidReason, NoResult, Reply, RequestError, Response, UnavailableReason};
 use crate::services::CallHandle;
 use bytes::Bytes;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 use tidelog_consensus::Replica;
 use tidelog_types::limits::RESULT_BYTES_MAX;
@@ -24,6 +27,8 @@ use tidelog_wal::RecordRun;
 
 /// The number of appends that may wait for a partition's state machine. Further ones are told *busy*.
 const WAITING_MAX: usize = 64 << 10;
+/// The time after which no further query begins before the next batch of entries.
+const QUERY_SLICE: Duration = Duration::from_millis(2);
 
 /// The answers to queries, each with the number that its caller gave it, and the applied index that they reflect at least.
 pub(super) type QueryAnswers = (Index, Vec<(u64, Response)>);
@@ -41,8 +46,6 @@ struct HostedMachine {
     machine: Machine,
     /// The queries that are with the apply threads.
     asking: Option<CallHandle<QueryAnswers>>,
-    /// Whether a result over the size limit was already logged.
-    told_of_long: bool,
     /// Whether a disk read for the state machine is in flight.
     reading: bool,
     /// The time at which the last batch went to the apply threads.
@@ -55,7 +58,7 @@ pub(super) trait ApplierHost {
     fn moment(&self) -> Monotonic;
 
     /// Answers a request whose entry is committed.
-    fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Option<Bytes>);
+    fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Result<Bytes, NoResult>);
 
     /// Tells a request that its outcome is unknown.
     fn give_up(&mut self, waiter: Waiter);
@@ -68,13 +71,7 @@ impl Applier {
     /// Creates the applier of a log whose entries up to `floor` were removed.
     pub(super) fn new(machine: Option<Machine>, floor: Index) -> Applier {
         let machine = machine.map(|machine| {
-            Box::new(HostedMachine {
-                machine,
-                asking: None,
-                told_of_long: false,
-                reading: false,
-                batch_began: Monotonic(0),
-            })
+            Box::new(HostedMachine { machine, asking: None, reading: false, batch_began: Monotonic(0) })
         });
         let mut applier = Applier { machine, floor, waiting: WaitingList::new() };
         applier.skip_to(floor);
@@ -221,15 +218,33 @@ impl Applier {
             }
             None => committed,
         };
-        self.waiting.take(to, |position, waiter| host.acknowledge(position, waiter, None));
+        if self.machine.is_none() && !replica.status().environment.is_plain {
+            self.waiting.take(to, |position, waiter| {
+                host.acknowledge(position, waiter, Err(NoResult::NoStateMachine))
+            });
+        } else {
+            self.answer_late(to, NoResult::NotApplied, host);
+        }
+    }
+
+    /// Answers the requests up to `last` with the results that are kept. `otherwise` applies without a state machine.
+    #[inline(never)]
+    fn answer_late(&mut self, last: Index, otherwise: NoResult, host: &mut impl ApplierHost) {
+        let result =
+            |position| self.machine.as_ref().map_or(Err(otherwise), |it| it.machine.result_of(position));
+        self.waiting.take(last, |position, waiter| {
+            // Only a leader that knew of no state machine has packed appends.
+            let result =
+                if waiter.origin.requests() > 1 { Err(NoResult::NoStateMachine) } else { result(position) };
+            host.acknowledge(position, waiter, result);
+        });
     }
 
     /// Answers all waiting appends when leadership is lost or the WAL closes. Committed appends get their position, and
     /// the others get *unknown*.
     pub(super) fn abandon(&mut self, host: &mut impl ApplierHost) {
         if !self.machine().is_some_and(Machine::has_failed) {
-            let committed = self.waiting.committed_to();
-            self.waiting.take(committed, |position, waiter| host.acknowledge(position, waiter, None));
+            self.answer_late(self.waiting.committed_to(), NoResult::NoStateMachine, host);
         }
         self.waiting.abandon(|waiter| host.give_up(waiter));
     }
@@ -240,14 +255,12 @@ impl Applier {
         // A batch may have begun before the WAL was reopened, and its entries be committed only in the earlier log.
         self.waiting.take(last.min(self.waiting.committed_to()), |position, waiter| {
             let index = position.index;
-            let result = results.get(index).filter(|_| matches!(waiter.asked, AwaitedEntry::Append(_)));
-            if results.has(index) && results.get(index).is_none() && !std::mem::replace(&mut held.told_of_long, true) {
-                tracing::warn!(
-                    %index, limit = RESULT_BYTES_MAX,
-                    "the result of a state machine is over the limit and is not sent. The append is acknowledged without a result. Further cases are not reported"
-                );
-            }
-            host.acknowledge(position, waiter, result.map(Bytes::copy_from_slice));
+            let result = results.get(index).map(Bytes::copy_from_slice).ok_or(NoResult::TooLarge);
+            host.acknowledge(
+                position,
+                waiter,
+                if results.has(index) { result } else { held.machine.result_of(position) },
+            );
         });
     }
 
@@ -377,14 +390,23 @@ impl Applier {
     pub(super) fn ask(&mut self, id: PartitionId, queries: Vec<(u64, Bytes)>) {
         let Some(HostedMachine { machine, asking, .. }) = self.machine.as_deref_mut() else { return };
         let applied = machine.applied();
-        *asking = Some(machine.slot().call("query", move |guarded| {
-            // The queries of a state that has just failed stay in their queue.
-            let queries = queries.iter().filter(|_| guarded.check().is_ok());
-            (
-                applied,
-                queries.map(|(number, query)| (*number, answer_of(&*guarded.machine, id, query))).collect(),
-            )
-        }));
+        let answer = move |guarded: &mut GuardedMachine, is_over: &dyn Fn() -> bool| {
+            let mut answers = Vec::new();
+            // The other queries stay in their queue, as do those of a state that has just failed.
+            for (number, query) in queries.iter().filter(|_| guarded.check().is_ok()) {
+                answers.push((*number, answer_of(&*guarded.machine, id, query)));
+                if is_over() {
+                    break;
+                }
+            }
+            (applied, answers)
+        };
+        *asking = Some(match machine.on_shard() {
+            Some(_) => machine.slot().call("query", move |guarded| answer(guarded, &|| false)),
+            None => machine
+                .slot()
+                .call_on_thread("query", move |guarded, caller| answer(guarded, &caller.timer(QUERY_SLICE))),
+        });
     }
 
     pub(super) fn take_answers(&mut self) -> Option<QueryAnswers> {
@@ -408,7 +430,14 @@ impl Applier {
 
 fn answer_of(machine: &dyn StateMachine, id: PartitionId, query: &[u8]) -> Response {
     let mut answer = Vec::new();
-    if !machine.query(query, &mut answer) {
+    // A query changes nothing. The refusal is final, so that the client does not carry it to the next node.
+    let is_understood =
+        catch_unwind(AssertUnwindSafe(|| machine.query(query, &mut answer))).map_err(|panic| {
+            let why =
+                format!("the state machine of partition {id} has panicked at this query: {}", words(&*panic));
+            RequestError::invalid(InvalidReason::Other, why)
+        })?;
+    if !is_understood {
         let why = format!("the state machine of partition {id} does not answer this question");
         Err(RequestError::invalid(InvalidReason::NotPermitted, why))
     } else if answer.len() > RESULT_BYTES_MAX {
@@ -423,6 +452,7 @@ mod tests {
     use super::*;
     use crate::mailbox::origin::Origin;
     use crate::model::state_machine::{Applied, Entry, MachineError, Result, Snapshot};
+    use crate::replica::AwaitedEntry;
     use crate::replica::testing::{ID, follower, run};
     use crate::services::ApplyThreads;
 
@@ -460,8 +490,13 @@ mod tests {
             Monotonic(5)
         }
 
-        fn acknowledge(&mut self, position: Position, _: Waiter, result: Option<Bytes>) {
-            self.results.push((position.index.0, result.map(|result| result[0])));
+        fn acknowledge(
+            &mut self,
+            position: Position,
+            _: Waiter,
+            result: std::result::Result<Bytes, NoResult>,
+        ) {
+            self.results.push((position.index.0, result.ok().map(|result| result[0])));
         }
 
         fn applied_in(&mut self, _: Duration) {}

@@ -7,7 +7,7 @@ use crate::mailbox::origin::Origin;
 use crate::model::address_book::AddressBook;
 use crate::model::state_machine::Results;
 use crate::model::transport::{PeerBody, PeerMessage, ReplicaPair, SnapshotMessage, Transport};
-use crate::request::{AdminReply, Reply, RequestError, Response};
+use crate::request::{AdminReply, NoResult, Reply, RequestError, Response};
 use crate::services::{BatchDelay, FullDiskBudget, Liveness, PendingRead, ReadScheduler, WalLoad};
 use bytes::Bytes;
 use tidelog_consensus::{
@@ -135,11 +135,11 @@ impl ApplierHost for Context<'_> {
         self.io.moment()
     }
 
-    fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Option<Bytes>) {
+    fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Result<Bytes, NoResult>) {
         if self.returning.counts(&waiter.origin) {
             self.returning.answered(self.clock.now, self.wal.last_write(), waiter.origin.requests());
         }
-        if let (AwaitedEntry::Append(offsets), None) = (waiter.asked, &result)
+        if let (AwaitedEntry::Append(offsets), Err(NoResult::NoStateMachine)) = (waiter.asked, &result)
             && let Origin::Local(run) = waiter.origin
         {
             return run.acknowledge_each(offsets, position, self.returning.wakers());

@@ -19,6 +19,7 @@ use crate::model::snapshot_format::SnapshotHeader;
 use crate::model::state_machine::{
     Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored,
 };
+use crate::request::NoResult;
 use crate::services::{CallHandle, Lane, STALLS_AFTER};
 use std::any::Any;
 use std::path::PathBuf;
@@ -171,6 +172,16 @@ impl Machine {
 
     pub(super) fn is_on_disk(&self) -> bool {
         self.is_on_disk == Some(true)
+    }
+
+    /// The result of an entry that is not part of the last batch.
+    #[cold]
+    pub(super) fn result_of(&self, entry: Position) -> std::result::Result<bytes::Bytes, NoResult> {
+        if entry.index > self.applied {
+            Err(NoResult::NotApplied)
+        } else {
+            self.slot.lane().results().get(self.partition, entry)
+        }
     }
 
     pub(super) fn is_put_off(&self) -> bool {
@@ -591,7 +602,7 @@ impl Machine {
     /// Gives the entries of a run to the apply threads.
     pub(super) fn begin_batch(&mut self, run: RecordRun, now: Monotonic) {
         assert!(run.first == self.applied.next(), "applied without a gap (invariant 5)");
-        let (last, bytes) = (run.last, run.bytes);
+        let (last, bytes, lane) = (run.last, run.bytes, self.slot.lane().clone());
         let task = self.slot.call("apply", move |guarded| {
             let (mut batch, mut results, mut end) = (Vec::new(), Results::default(), Offset::ZERO);
             for record in record::in_pieces(&run.pieces) {
@@ -600,7 +611,12 @@ impl Machine {
                 end = header.offsets().end;
             }
             results.begin(run.first, run.last);
-            guarded.apply(&batch, &mut results).map(|()| (end, results))
+            guarded.apply(&batch, &mut results)?;
+            batch
+                .iter()
+                .filter(|entry| entry.session.is_some())
+                .for_each(|entry| keep_result(&lane, entry, &results));
+            Ok((end, results))
         });
         self.call = Some(MachineCall::Apply { last, bytes, since: now, task });
     }
@@ -632,6 +648,9 @@ impl Machine {
                 _ => self.handle_machine_error("apply", error, replica, now),
             }
             return self.stall.is_some();
+        }
+        if header.kind == RecordKind::Data && header.session().is_some() {
+            keep_result(self.slot.lane(), &Entry::new(header, payload), results);
         }
         (self.applied, self.end, self.put_off) = (index, header.offsets().end, None);
         self.bytes += header.record_bytes() as u64;
@@ -717,6 +736,12 @@ impl Machine {
             flushed
         }));
     }
+}
+
+#[inline(never)]
+fn keep_result(lane: &Lane, entry: &Entry<'_>, results: &Results) {
+    let Applied { partition, position, .. } = entry.applied();
+    lane.results().keep(partition, position, results.get(position.index));
 }
 
 fn install(

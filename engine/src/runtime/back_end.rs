@@ -9,7 +9,7 @@ use tidelog_types::filled;
 ///
 /// # Examples
 /// ```
-/// let plan = tidelog::io_plan(&tidelog::config::Config::single("data"));
+/// let plan = tidelog::hosting::io_plan(&tidelog::config::Config::single("data"));
 /// println!("{} with {}: {}", plan.back_end, plan.options.sync, plan.sync_reason);
 /// ```
 pub fn io_plan(config: &Config) -> IoPlan {

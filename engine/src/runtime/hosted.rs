@@ -56,7 +56,7 @@ impl UnstartedShard {
 /// ```
 /// # let dir = tempfile::tempdir()?;
 /// use std::time::Duration;
-/// use tidelog::{Engine, Next, config::Config, no_machines};
+/// use tidelog::{Engine, config::Config, hosting::Next, embedded::no_machines};
 /// # use tidelog_io::wait_readable as poll;
 /// let (opening, mut shards) = Engine::hosted(Config::single(dir.path()), no_machines())?;
 /// let other = std::thread::spawn(move || opening.wait()?.close());

@@ -7,6 +7,7 @@
 //! A node that its caller drives, as the simulator does, has no threads. Its shard makes the calls itself in a later step
 //! of its turn, so that their results also come late.
 
+use super::kept_results::KeptResults;
 use crate::mailbox::life_cycle::words;
 use crate::mailbox::own_thread::enter_node_thread;
 use crate::model::error::Error;
@@ -65,6 +66,7 @@ struct Pool {
     /// Whether the shard has something to do: a call has ended or, without threads, waits.
     has_news: AtomicBool,
     is_ending: AtomicBool,
+    results: Mutex<KeptResults>,
 }
 
 #[derive(Default)]
@@ -189,8 +191,9 @@ impl Pool {
 impl ApplyThreads {
     /// Without a `waker` there are no threads, and each call is made after a random delay of up to `delay_max`.
     pub(crate) fn new(waker: Option<Waker>, delay_max: Duration) -> ApplyThreads {
-        let (has_news, is_ending) = Default::default();
-        let pool = Pool { state: Mutex::default(), has_work: Condvar::new(), waker, has_news, is_ending };
+        let (has_news, is_ending, results) = Default::default();
+        let pool =
+            Pool { state: Mutex::default(), has_work: Condvar::new(), waker, has_news, is_ending, results };
         let (due, running) = Default::default();
         ApplyThreads {
             pool: Arc::new(pool),
@@ -339,6 +342,11 @@ impl Lane {
         Lane { pool: Arc::clone(&self.pool), key: (self.key.0, true) }
     }
 
+    /// The results that the shard keeps for retries.
+    pub(crate) fn results(&self) -> MutexGuard<'_, KeptResults> {
+        self.pool.results.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Queues a call. `name` stands for it in messages.
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
@@ -396,6 +404,13 @@ impl<'a> CallingThread<'a, '_> {
     /// The flag that is set when the node ends. A long call should then return early.
     pub(crate) fn ending(&self) -> &'a AtomicBool {
         &self.pool.is_ending
+    }
+
+    /// Returns a function that says whether this time has passed. Without threads it never has.
+    #[allow(clippy::disallowed_methods, reason = "a simulated node has no threads")]
+    pub(crate) fn timer(&self, time: Duration) -> impl Fn() -> bool + use<> {
+        let began = self.pool.waker.is_some().then(std::time::Instant::now);
+        move || began.is_some_and(|began| began.elapsed() >= time)
     }
 
     /// Calls `work` with the node's files.

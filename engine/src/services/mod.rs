@@ -19,6 +19,7 @@
 mod apply_threads;
 mod batch_delay;
 mod disk_monitor;
+mod kept_results;
 mod liveness;
 mod pending_read;
 mod ration;

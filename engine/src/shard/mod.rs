@@ -574,7 +574,12 @@ impl Shard {
                 // Events and metrics are of the partitions that programs have handles to.
                 if id != PartitionId::CORE {
                     let events = &self.inbox.life_cycle.events;
-                    events.publish(crate::Event::Leadership { partition: id, generation, leader, role });
+                    events.publish(crate::embedded::Event::Leadership {
+                        partition: id,
+                        generation,
+                        leader,
+                        role,
+                    });
                     self.meter.leadership_changed(role);
                 }
                 led_otherwise = true;

@@ -51,7 +51,7 @@ fn the_limit_on_packed_appends_hides_no_final_refusal() {
     limited.replication.uncommitted_entries = 16;
     let mut process = Process::open_with(&world, limited, false).unwrap().unwrap();
     let _held = [(); 16].map(|()| process.inbox.request(append_of("a".into())));
-    let stale = Request::append(P, crate::AppendOptions::new().expect(Offset(0)), "b".into());
+    let stale = Request::append(P, crate::writes::AppendOptions::new().expect(Offset(0)), "b".into());
     let [stale, extra] = [stale, append_of("c".into())].map(|it| process.inbox.request(it));
     process.wait = Wait::No;
     process.run_for(Duration::from_secs(1)).unwrap();

@@ -132,7 +132,7 @@ impl Process {
         let mut io = world.node(1);
         let (inbox, commands) = inbox(256, tidelog_io::Io::waker(&io), Arc::default());
         let own = machine.clone();
-        let factory = Box::new(move |name: &crate::PartitionName| {
+        let factory = Box::new(move |name: &crate::embedded::PartitionName| {
             let machine = if name.id == P { own.clone() } else { Machine::default() };
             machines.then(|| Box::new(machine) as Box<dyn StateMachine>)
         });

@@ -6,7 +6,8 @@ use crate::fixtures::{config, poll};
 use crate::states::Store;
 use std::sync::Arc;
 use tempfile::TempDir;
-use tidelog::{Engine, EngineError, Error, Event, Level, LogOptions, MachineFactory, Offset, PartitionId};
+use tidelog::embedded::{Event, MachineFactory};
+use tidelog::{Engine, EngineError, Error, Level, LogOptions, Offset, PartitionId};
 
 fn open(dir: &TempDir, machines: MachineFactory) -> Engine {
     let mut config = config(dir.path());
@@ -62,7 +63,7 @@ fn a_call_that_hangs_is_named_and_does_not_keep_the_node_from_ending() {
         let ended = engine.close().unwrap_err();
         assert!(matches!(ended, EngineError::MachineHangs { call: named, .. } if named == call), "{ended}");
         store.release();
-        open(&dir, tidelog::no_machines()).close().unwrap();
+        open(&dir, tidelog::embedded::no_machines()).close().unwrap();
     };
     std::thread::scope(|scope| {
         for call in ["apply", "query", "flush", "snapshot", "read"] {

@@ -18,8 +18,11 @@ struct Stopped {
 
 /// Stops a node with an append in flight, on a disk that hangs for `hangs`.
 fn stop_while_the_disk_hangs(hangs: Duration) -> Stopped {
-    let mut node =
-        Turned::begin(World::new(5), Options::from(&Config::single("data")), tidelog::no_machines());
+    let mut node = Turned::begin(
+        World::new(5),
+        Options::from(&Config::single("data")),
+        tidelog::embedded::no_machines(),
+    );
     let log = node.log();
     // Refused until the node leads.
     let mut first = log.append("a");

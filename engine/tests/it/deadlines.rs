@@ -4,7 +4,8 @@ use crate::fixtures::poll;
 use crate::turned::{NODE, Turned, options};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use tidelog::{Error, Level, Outcome, Start};
+use tidelog::reads::Start;
+use tidelog::{Error, Level, Outcome};
 use tidelog_sim::World;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -62,7 +63,7 @@ fn every_wait_is_a_future_that_can_be_spawned() {
     let log = node.log();
     spawnable(log.append("a"));
     spawnable(log.read_page(.., Level::Local));
-    spawnable(log.open_session(tidelog::SessionKey(1)));
+    spawnable(log.open_session(tidelog::writes::SessionKey(1)));
     spawnable(log.snapshot());
     spawnable(log.wait_for_leader());
     spawnable(async { node.handles.events(1).recv().await });

@@ -2,7 +2,7 @@
 
 use crate::turned::{NODE, SEGMENT, Turned, options};
 use std::time::Duration;
-use tidelog::{Event, Events, Role};
+use tidelog::embedded::{Event, Events, Role};
 use tidelog_sim::{DiskFault, World};
 
 const SECOND: Duration = Duration::from_secs(1);

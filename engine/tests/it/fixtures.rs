@@ -4,7 +4,7 @@ use std::path::Path;
 use std::task::{Context, Poll, Waker};
 use tidelog::config::Config;
 use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot, StateMachine};
-use tidelog::{Completed, RequestQueue};
+use tidelog::writes::{Completed, RequestQueue};
 
 /// A single node that takes little space.
 pub(crate) fn config(dir: &Path) -> Config {

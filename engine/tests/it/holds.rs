@@ -5,8 +5,10 @@ use std::io::{Cursor, Read, Result};
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::internal::Options;
+use tidelog::positions::Index;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
-use tidelog::{Appended, Error, Index, Level, LocalReplica, Offset, PartitionStatus, RequestError};
+use tidelog::status::PartitionStatus;
+use tidelog::{Appended, Error, Level, LocalReplica, Offset, RequestError};
 use tidelog_sim::World;
 
 /// Counts entries.

@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 use tidelog::config::{BackEnd, Config};
-use tidelog::{Engine, EngineError, Next, Opening, PartitionId, Shard, no_machines};
+use tidelog::embedded::no_machines;
+use tidelog::hosting::{Next, Opening, Shard};
+use tidelog::{Engine, EngineError, PartitionId};
 use tidelog_io::conformance::HeldFile;
 use tidelog_io::wait_readable;
 
@@ -218,8 +220,9 @@ fn an_engine_that_is_opened_from_a_pinned_thread_counts_all_cores() {
         let shards = Engine::hosted(config(dir.path(), BackEnd::Auto, 0), no_machines()).unwrap().1.len();
         // State machines are made on the shard's thread.
         let (tell, told) = std::sync::mpsc::channel();
-        let machines =
-            move |_: &tidelog::PartitionName| tell.send(tidelog_io::cores().unwrap()).ok().and(None);
+        let machines = move |_: &tidelog::embedded::PartitionName| {
+            tell.send(tidelog_io::cores().unwrap()).ok().and(None)
+        };
         drop(Engine::open_with(config(dir.path(), BackEnd::Auto, 1), Box::new(machines)).unwrap());
         (shards, told.recv().unwrap())
     };

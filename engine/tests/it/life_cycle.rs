@@ -8,9 +8,11 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
+use tidelog::embedded::no_machines;
+use tidelog::embedded::{Event, PartitionName, Role};
+use tidelog::errors::UnavailableReason;
 use tidelog::state_machine::StateMachine;
-use tidelog::{Engine, EngineError, Error, Event, Level, PartitionId, PartitionName, RequestError, Role};
-use tidelog::{UnavailableReason, no_machines};
+use tidelog::{Engine, EngineError, Error, Level, PartitionId, RequestError};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

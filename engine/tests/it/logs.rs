@@ -5,12 +5,16 @@ use std::io::Read;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::Duration;
+use tidelog::embedded::{MachineFactory, no_machines};
+use tidelog::errors::{BusyReason, InvalidReason};
 use tidelog::internal::Options;
+use tidelog::logs::LogChange;
+use tidelog::positions::At;
+use tidelog::reads::{ReplicatedMs, Start, TailError, TailEvent};
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
+use tidelog::writes::{AppendOptions, Sequence, SessionKey, SessionRef};
 use tidelog::{
-    AppendOptions, At, Batch, BusyReason, Error, Fence, InvalidReason, Level, LocalReplica, LogChange,
-    LogOptions, MachineFactory, Offset, PartitionId, Record, ReplicatedMs, RequestError, Sequence,
-    SessionKey, SessionRef, Start, TailError, TailEvent, no_machines,
+    Batch, Error, Fence, Level, LocalReplica, LogOptions, Offset, PartitionId, Record, RequestError,
 };
 use tidelog_sim::World;
 use tidelog_types::{BatchHead, Era, RecordHeader, RecordKind};

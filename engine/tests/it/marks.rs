@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
-use tidelog::{Engine, LocalReplica, PartitionId, SessionKey};
+use tidelog::writes::SessionKey;
+use tidelog::{Engine, LocalReplica, PartitionId};
 
 /// A waker that reads the marks when its owner is woken. It runs on the waking thread, in the middle of the turn that
 /// answered.

@@ -2,11 +2,11 @@
 
 use crate::turned::{NODE, options};
 use std::path::Path;
+use tidelog::embedded::no_machines;
 use tidelog::internal::adoption::adopt;
 use tidelog::internal::identity::{Identity, LoadedIdentity};
 use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Commands, DataDir, Node, Options};
-use tidelog::no_machines;
 use tidelog_io::{Foreground, Op, OpenMode};
 use tidelog_sim::{DiskFault, World};
 

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
+use tidelog::embedded::PartitionName;
+use tidelog::positions::Index;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
-use tidelog::{
-    Appended, Engine, EngineError, Error, Index, Outcome, PartitionId, PartitionName, RequestError, Sequence,
-    SessionKey, SessionRef,
-};
+use tidelog::writes::{Sequence, SessionKey, SessionRef};
+use tidelog::{Appended, Engine, EngineError, Error, NoResult, Outcome, PartitionId, RequestError};
 use tidelog_sim::World;
 use tidelog_types::limits::RESULT_BYTES_MAX;
 
@@ -53,6 +53,12 @@ impl StateMachine for Echo {
         }
         Ok(())
     }
+    #[allow(clippy::disallowed_methods, reason = "the query is to be slow on a real thread")]
+    fn query(&self, query: &[u8], _: &mut Vec<u8>) -> bool {
+        self.taken.lock().unwrap().push(query.into());
+        std::thread::sleep(Duration::from_millis(50));
+        true
+    }
     fn runs_on_shard(&self) -> bool {
         self.on_shard
     }
@@ -65,7 +71,7 @@ impl StateMachine for Echo {
 }
 
 /// The state machine of partition 0.
-fn factory(echo: &Echo) -> tidelog::MachineFactory {
+fn factory(echo: &Echo) -> tidelog::embedded::MachineFactory {
     let echo = echo.clone();
     tidelog::machines(move |name| (name.id == PartitionId(0)).then(|| echo.clone()))
 }
@@ -78,7 +84,7 @@ fn open(dir: &Path, echo: &Echo) -> Engine {
 }
 
 fn text(done: &Appended) -> Option<String> {
-    done.result.as_ref().map(|result| String::from_utf8(result.to_vec()).unwrap())
+    done.result.as_ref().ok().map(|result| String::from_utf8(result.to_vec()).unwrap())
 }
 
 #[test]
@@ -114,17 +120,17 @@ fn an_empty_result_is_one_and_a_long_one_is_not_sent() {
     let engine = open(dir.path(), &Echo::default());
     let log = engine.replica(PartitionId(0));
     let result = |payload: &'static str| log.append(payload).wait().unwrap().result;
-    assert_eq!(result("empty").as_deref(), Some(&b""[..]));
-    assert_eq!(result("longest").map(|bytes| bytes.len()), Some(RESULT_BYTES_MAX));
-    assert_eq!(result("too long"), None);
-    assert_eq!(result("next").as_deref(), Some(&b"3 0 next"[..]));
+    assert_eq!(result("empty").as_deref(), Ok(&b""[..]));
+    assert_eq!(result("longest").map(|bytes| bytes.len()), Ok(RESULT_BYTES_MAX));
+    assert_eq!(result("too long"), Err(NoResult::TooLarge));
+    assert_eq!(result("next").as_deref(), Ok(&b"3 0 next"[..]));
     let plain = engine.replica(PartitionId(1));
-    assert_eq!(plain.append("a").wait().unwrap().result, None, "it has no state machine");
+    assert_eq!(plain.append("a").wait().unwrap().result, Err(NoResult::NoStateMachine));
     engine.close().unwrap();
 }
 
 #[test]
-fn a_retry_gets_the_result_until_its_entry_is_applied() {
+fn a_retry_gets_the_result_of_its_first_attempt() {
     let echo = Echo { each: Duration::from_millis(2), on_shard: true, ..Echo::default() };
     let mut node = Turned::open_working(World::new(1), turned::options(), factory(&echo), &echo.work);
     let log = node.log();
@@ -142,7 +148,7 @@ fn a_retry_gets_the_result_until_its_entry_is_applied() {
     for (n, first) in (1..).zip(firsts) {
         let (first, late) = (node.run(first).unwrap(), node.run(append(n)).unwrap());
         assert_eq!(text(&first), Some(format!("{} {n} record {n}", n - 1)));
-        assert_eq!((late.position, late.result), (first.position, None), "applied before the retry came");
+        assert_eq!(late, first, "applied before the retry came");
     }
     assert_eq!(committed.position, node.run(append(300)).unwrap().position);
 }
@@ -178,7 +184,7 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
     }
     let mut done = drain(&mut queue);
     done.sort_by_key(|d| d.tag);
-    assert!(done[..10].iter().all(|d| d.outcome.as_ref().is_ok_and(|done| done.result.is_some())));
+    assert!(done[..10].iter().all(|d| d.outcome.as_ref().is_ok_and(|done| done.result.is_ok())));
     for behind in &done[10..] {
         // Appends that the node had not taken in when it ended are refused.
         let error = behind.outcome.as_ref().unwrap_err();
@@ -214,7 +220,7 @@ fn a_state_machine_that_cannot_go_on_ends_the_node_and_loses_nothing() {
 fn a_batch_in_place_reaches_the_state_machine_and_readers_without_a_copy() {
     let echo = Echo::default();
     let mut node = Turned::open_with(World::new(1), turned::options(), factory(&echo));
-    let mut buffer = tidelog::BufferPool::new(0).take(20_001);
+    let mut buffer = tidelog::hosting::BufferPool::new(0).take(20_001);
     buffer.truncate(20_001);
     buffer.fill(7);
     let (payload, log) = (buffer.freeze(), node.log());
@@ -226,4 +232,17 @@ fn a_batch_in_place_reaches_the_state_machine_and_readers_without_a_copy() {
     let records = node.run(log.read(..).all()).unwrap();
     let places: Vec<_> = records.iter().map(|record| record.payload.as_ptr() == payload.as_ptr()).collect();
     assert_eq!(places, [true, false, false], "memory is kept only with the program's consent");
+}
+
+/// Each batch of entries waited for up to 256 queries.
+#[test]
+fn entries_do_not_wait_for_the_queue_of_queries() {
+    let (dir, echo) = (TempDir::new().unwrap(), Echo::default());
+    let engine = open(dir.path(), &echo);
+    let log = engine.replica(PartitionId(0));
+    let mut queries = Vec::from_iter((0..200).map(|_| log.query("slow", tidelog::Level::Local)));
+    queries.truncate(100);
+    queries.remove(1).wait().unwrap();
+    log.append("urgent").wait().unwrap();
+    assert!(echo.taken.lock().unwrap().len() < 100);
 }

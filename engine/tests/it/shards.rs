@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::{Engine, EngineError, PartitionId, PartitionName};
+use tidelog::embedded::PartitionName;
+use tidelog::{Engine, EngineError, PartitionId};
 
 const SHARDS: u32 = 4;
 const PARTITIONS: u64 = 10;

@@ -5,9 +5,11 @@ use crate::turned::{self, Turned, Work};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tidelog::PartitionId;
+use tidelog::embedded::PartitionName;
 use tidelog::internal::Options;
 use tidelog::state_machine::StateMachine;
-use tidelog::{Completed, PartitionId, PartitionName, RequestQueue};
+use tidelog::writes::{Completed, RequestQueue};
 use tidelog_sim::World;
 
 /// Works for a fixed simulated time on each entry, and counts the entries.
@@ -64,7 +66,7 @@ fn answers(mut queue: RequestQueue) -> Vec<Completed> {
 }
 
 fn has_result(done: &Completed) -> bool {
-    done.outcome.as_ref().is_ok_and(|appended| appended.result.is_some())
+    done.outcome.as_ref().is_ok_and(|appended| appended.result.is_ok())
 }
 
 #[test]

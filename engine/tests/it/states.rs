@@ -4,12 +4,12 @@ use crate::turned::{self, NODE, Turned};
 use std::io::{Cursor, Read};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
+use tidelog::embedded::{MachineFactory, RecoveryReason};
 use tidelog::internal::Options;
+use tidelog::positions::Index;
 use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
-use tidelog::{
-    EngineError, Error, Index, Level, MachineFactory, Offset, PartitionId, RecoveryReason, RequestError,
-    Sequence, SessionKey, SessionRef,
-};
+use tidelog::writes::{Sequence, SessionKey, SessionRef};
+use tidelog::{EngineError, Error, Level, Offset, PartitionId, RequestError};
 use tidelog_sim::{DiskFault, World};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -355,7 +355,7 @@ fn a_state_machine_that_stops_its_partition_leaves_the_others_running() {
     let (store, options) = (Store::default(), Options { partitions: 2, ..options() });
     let mut node = Turned::open_with(World::new(9), options.clone(), store.factory());
     store.shared().fails = Some(("apply", MachineError::StopPartition("its disk is gone".into())));
-    assert_eq!(node.run(node.log().append("committed")).unwrap().result, None);
+    assert_eq!(node.run(node.log().append("committed")).unwrap().result, Err(tidelog::NoResult::NotApplied));
     let refused = node.run(node.log().append("refused")).unwrap_err();
     assert!(
         matches!(&refused, Error::Refused(RequestError::Unavailable { why, .. }) if why.contains("disk is gone"))

@@ -9,7 +9,10 @@
 //! at or behind the cursor. The consumer ends when the log is sealed (`tidelog log seal jobs`).
 
 use std::error::Error;
-use tidelog_client::{LogOptions, Partition, Start, TailEvent};
+use tidelog_client::{
+    LogOptions, Partition,
+    reads::{Start, TailEvent},
+};
 
 const CURSOR: &str = "worker";
 

@@ -20,7 +20,7 @@ use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use tidelog_client::{Batch, Cluster, LogOptions, LogPosition, Partition, Start, Writer};
+use tidelog_client::{Batch, Cluster, LogOptions, Partition, Token, Writer, reads::Start};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 type Pairs = BTreeMap<String, String>;
@@ -62,7 +62,7 @@ impl Table {
     }
 
     /// Reads the flushed files, oldest first. Returns the position in the log up to which they have all pairs.
-    fn load_files(&mut self) -> Result<Option<LogPosition>> {
+    fn load_files(&mut self) -> Result<Option<Token>> {
         self.files = fs::read_dir(&self.dir)?.map(|file| Ok(file?.path())).collect::<io::Result<_>>()?;
         self.files.retain(|file| file.extension().is_some_and(|extension| extension == "table"));
         self.files.sort();
@@ -95,7 +95,7 @@ impl Table {
         self.flushed.extend(self.memory.clone());
         let pairs = if merged.is_empty() { &self.memory } else { &self.flushed };
         let lines = pairs.iter().map(|(key, value)| format!("{key}={value}\n"));
-        let text = format!("{}\n{}", self.wal.position(end), lines.collect::<String>());
+        let text = format!("{}\n{}", self.wal.token(end), lines.collect::<String>());
 
         let path = self.dir.join(format!("{:020}.table", end.offset.get()));
         let temporary = path.with_extension("tmp");

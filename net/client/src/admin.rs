@@ -31,7 +31,9 @@ pub use plan::{Consent, DamagedEntry, Orphan, PartitionPlan, Prospect, RecoveryP
 pub use recovery::{Recovery, RecoveryStep};
 pub use survey::Survey;
 
-use crate::{Client, ClientRequest, NodeId, NodeStatus, PartitionId, Pending, Reply, Target};
+use crate::reads::Target;
+use crate::status::NodeStatus;
+use crate::{Client, ClientRequest, NodeId, PartitionId, Pending, Reply};
 use core::time::Duration;
 use std::collections::BTreeSet;
 use std::sync::Arc;

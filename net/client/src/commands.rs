@@ -1,6 +1,7 @@
 //! [`Commands`]: the queue from the handles to the client's turns. A turn takes all commands by swapping two buffers.
 
-use crate::{ClientRequest, Routing};
+use crate::ClientRequest;
+use crate::placement::Routing;
 use crossbeam_channel::Sender;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,6 +1,7 @@
 //! [`ConsistentCore`]: the nodes of a cluster, and where its partitions are.
 
-use crate::{Client, ClientRequest, Error, Pending, Target};
+use crate::reads::Target;
+use crate::{Client, ClientRequest, Error, Pending};
 use core::time::Duration;
 use tidelog_metadata::{
     Account, AccountChange, Answer, ClusterSettings, Command, NodeProgress, NodeView, Outcome, PartitionView,
@@ -164,7 +165,7 @@ impl ConsistentCore {
     }
 
     /// Makes the core skip an entry that its state machine fails to apply, and all commands appended after it so far.
-    /// The [waits](crate::NodeStatus::waits) of the nodes name the entry. The command is refused unless the leader has
+    /// The [waits](crate::status::NodeStatus::waits) of the nodes name the entry. The command is refused unless the leader has
     /// failed at that entry.
     ///
     /// Use it only if no node has applied the entry. A node that has applied it replaces its state with that of the
@@ -257,7 +258,7 @@ impl ConsistentCore {
         Pending::from_future(async move {
             let reply = client.request(ClientRequest::command(&command)).await?;
             let Reply::Appended { result, .. } = reply else { return Err(Error::mismatched()) };
-            result.map(|result| Outcome::decode(&result).ok_or_else(Error::mismatched)).transpose()
+            result.ok().map(|result| Outcome::decode(&result).ok_or_else(Error::mismatched)).transpose()
         })
     }
 }

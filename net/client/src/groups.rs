@@ -1,8 +1,9 @@
 //! [`Membership`]: a program's membership in a group, with the tasks that it holds.
 
 use crate::consistent_core::{ConsistentCore, await_answer};
+use crate::coordination::ResourceHeld;
 use crate::leases::{Lease, milliseconds};
-use crate::{Error, Level, Pending, ResourceHeld};
+use crate::{Error, Level, Pending};
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_metadata::{Answer, Command, GroupView, Query, task_id};
@@ -54,7 +55,7 @@ impl ConsistentCore {
     /// # Examples
     /// ```no_run
     /// use std::time::Duration;
-    /// use tidelog_client::{Client, ClientOptions, TaskEvent};
+    /// use tidelog_client::{Client, ClientOptions, coordination::TaskEvent};
     /// let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?;
     /// let mut part = client.consistent_core().join("index", 16, Duration::from_secs(10)).wait()?;
     /// loop {

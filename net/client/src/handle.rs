@@ -7,12 +7,13 @@
 use crate::commands::{Commands, WorkerCommand};
 use crate::consistent_core::ConsistentCore;
 use crate::leases::LeaseRenewer;
+use crate::placement::Routing;
+use crate::reads::Target;
 use crate::route::ABANDONED_ALL_MAX;
 use crate::turns::SharedTurns;
 use crate::worker::{ClientShared, Worker, WorkerHandle};
-use crate::{
-    ClientOptions, ClientRequest, Cluster, Error, Partition, Pending, RequestQueue, Routing, Target,
-};
+use crate::writes::RequestQueue;
+use crate::{ClientOptions, ClientRequest, Cluster, Error, Partition, Pending};
 use core::time::Duration;
 use crossbeam_channel::bounded;
 use std::collections::BTreeMap;
@@ -177,7 +178,7 @@ impl Client {
     /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
     /// # let address = node.ready().address.expect("it listens");
     /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
-    /// let status = client.status(tidelog_client::Target::Address(address.into())).wait()?;
+    /// let status = client.status(tidelog_client::reads::Target::Address(address.into())).wait()?;
     /// for partition in status.partitions {
     ///     println!("{}: {}, committed up to {}", partition.partition, partition.role, partition.high_water);
     /// }

@@ -4,7 +4,8 @@
 //! leases that are due soon in the same request.
 
 use crate::consistent_core::{ConsistentCore, ask, await_answer};
-use crate::{ClientRequest, Error, Pending, Target};
+use crate::reads::Target;
+use crate::{ClientRequest, Error, Pending};
 use core::future::{Future, poll_fn};
 use core::pin::{Pin, pin};
 use core::sync::atomic::{AtomicBool, Ordering};
@@ -172,7 +173,7 @@ impl LeaseRenewer {
     /// later.
     fn hear(&self, said: &PendingRenewal, answer: Option<Reply>) {
         let result = match answer {
-            Some(Reply::Appended { result, .. }) => result,
+            Some(Reply::Appended { result, .. }) => result.ok(),
             _ => None,
         };
         let mut leases = self.lock();
@@ -202,7 +203,7 @@ impl LeaseRenewer {
 /// # Examples
 /// ```no_run
 /// use std::time::Duration;
-/// use tidelog_client::{AppendOptions, Client, ClientOptions, PartitionId};
+/// use tidelog_client::{Client, ClientOptions, PartitionId, writes::AppendOptions};
 /// let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?;
 /// let lease = client.consistent_core().lease("printer", Duration::from_secs(10)).wait()??;
 /// let options = AppendOptions::new().fence(lease.fence());

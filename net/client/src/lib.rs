@@ -70,22 +70,35 @@ pub mod wire {
 
 use wire::{ClientCore, ClientRequest, FinishedRequest, Reply};
 
-pub use self::core::Routing;
 pub use admin::Admin;
 pub use consistent_core::ConsistentCore;
-pub use groups::{HeldTask, Membership, TaskEvent};
 pub use handle::{Client, connect};
-pub use key_space::Conflict;
-pub use leases::{Lease, ResourceHeld};
 pub use options::ClientOptions;
 #[doc(inline)]
 pub use tidelog_api::public::*;
 pub use tidelog_io::{BackEnd, BackEndError};
-pub use tidelog_metadata::{
-    Account, AccountChange, Brake, Change, Claim, ClusterSettings, Disk, DiskReport, DiskUsage, EVERY_CLIENT,
-    Grant, GroupView, KeyView, LeaseView, Members, NodeProgress, NodeView, Order, PartitionView, Quota,
-    Reason, Right, Site, Standing, Task,
-};
 #[cfg(feature = "tls")]
 pub use tidelog_tls as tls;
-pub use watch::{Watch, WatchError};
+
+/// The keys, watches, leases and groups of tasks of the [`ConsistentCore`].
+pub mod coordination {
+    pub use crate::groups::{HeldTask, Membership, TaskEvent};
+    pub use crate::key_space::Conflict;
+    pub use crate::leases::{Lease, ResourceHeld};
+    pub use crate::watch::{Watch, WatchError};
+    pub use tidelog_metadata::{Change, Claim, GroupView, KeyView, LeaseView, Task};
+}
+
+/// The rights and quotas of clients.
+pub mod rights {
+    pub use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
+}
+
+/// The nodes of a cluster, and the places of its partitions.
+pub mod placement {
+    pub use crate::core::Routing;
+    pub use tidelog_metadata::{
+        Brake, ClusterSettings, Disk, DiskReport, DiskUsage, Members, NodeProgress, NodeView, Order,
+        PartitionView, Reason, Site, Standing,
+    };
+}

@@ -1,6 +1,6 @@
 //! Requests, each with its target, lane and time-out.
 
-use crate::Target;
+use crate::reads::Target;
 use bytes::Bytes;
 use core::ops::RangeBounds;
 use core::time::Duration;
@@ -27,7 +27,7 @@ pub(crate) const URGENT_LANE: u32 = u32::MAX;
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use tidelog_client::{Target, wire::ClientRequest};
+/// use tidelog_client::{wire::ClientRequest, reads::Target};
 /// use tidelog_types::{NodeId, PartitionId};
 /// let append = ClientRequest::append(PartitionId(3), "hello");
 /// let append = append.within(Duration::from_secs(1));
@@ -179,7 +179,7 @@ impl ClientRequest {
     }
 
     /// Changes the members of a partition: `voters` and `learners` follow the configuration whose id is
-    /// `expect` ([`PartitionStatus::configuration`](crate::PartitionStatus)).
+    /// `expect` ([`PartitionStatus::configuration`](crate::status::PartitionStatus)).
     pub fn change_members(
         partition: PartitionId,
         expect: Index,

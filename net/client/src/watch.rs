@@ -1,7 +1,8 @@
 //! [`Watch`]: the changes of the key space, one after the other.
 
 use crate::consistent_core::{ConsistentCore, await_answer};
-use crate::{Blocking, Error, Pending, Stream};
+use crate::reads::{Blocking, Stream};
+use crate::{Error, Pending};
 use core::future::{Future, poll_fn};
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};

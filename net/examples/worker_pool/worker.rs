@@ -8,8 +8,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog_client::{
-    AppendOptions, Client, Error, HeldTask, Offset, Outcome, Partition, PartitionId, RequestError, Sequence,
-    SessionKey, SessionRef, TaskEvent,
+    Client, Error, Offset, Outcome, Partition, PartitionId, RequestError,
+    coordination::{HeldTask, TaskEvent},
+    writes::{AppendOptions, Sequence, SessionKey, SessionRef},
 };
 
 /// A job, and the partition that its results go to.

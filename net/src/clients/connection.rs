@@ -15,7 +15,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_connection::{SEND_BYTES_MAX, SEND_PIECES_MAX, SendBuffer};
 use tidelog_io::Pieces;
-use tidelog_protocol::{Cost, Reply, RequestError, Response, UnavailableReason};
+use tidelog_protocol::{Cost, NoResult, Reply, RequestError, Response, UnavailableReason};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Monotonic, PartitionId, SessionKey};
 
@@ -162,8 +162,10 @@ impl ClientConnection {
         self.answers += 1;
         match response {
             Ok(Reply::Appended { offsets, position, result }) => {
-                let result =
-                    result.as_deref().filter(|result| HEADER_BYTES + result.len() <= asked.bytes + room());
+                let result = match &result {
+                    Ok(result) if HEADER_BYTES + result.len() > asked.bytes + room() => Err(NoResult::NoRoom),
+                    result => result.as_deref().map_err(|why| *why),
+                };
                 self.queue_small(|out| encode_appended(out, asked.number, offsets, position, result))
             }
             other => self.queue(asked.number, other),
@@ -283,6 +285,7 @@ mod tests {
     use tidelog_types::{AppendOptions, Generation, Index, Offset, Offsets, Position};
 
     fn appended(position: Position, result: Option<Bytes>) -> Response {
+        let result = result.ok_or(NoResult::NoStateMachine);
         Ok(Reply::Appended { offsets: Offsets::new(Offset(position.index.0), 1), position, result })
     }
 
@@ -360,7 +363,7 @@ mod tests {
             connection.sent();
             match answers.remove(0).response {
                 Ok(Reply::Appended { position: at, result, .. }) if at == position => {
-                    result.map(|bytes| bytes.len())
+                    result.map(|bytes| bytes.len()).map_err(|why| assert_eq!(why, NoResult::NoRoom)).ok()
                 }
                 other => panic!("{other:?}"),
             }

@@ -635,7 +635,7 @@ impl ClientServer {
     #[inline(never)]
     fn note_denial(&self, connections: &mut Connections, to: ClientRef, response: &mut Response) {
         let key = SlabKey(to.connection);
-        if let Ok(Reply::Appended { result: Some(result), .. }) = response
+        if let Ok(Reply::Appended { result: Ok(result), .. }) = response
             && self
                 .clients
                 .get(key)

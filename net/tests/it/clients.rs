@@ -4,8 +4,9 @@ use crate::common::requests::*;
 use crate::common::*;
 use bytes::Bytes;
 use std::time::Duration;
+use tidelog_net::client::reads::Target;
 use tidelog_net::client::wire::ClientRequest;
-use tidelog_net::client::{ClientOptions, Error, Target};
+use tidelog_net::client::{ClientOptions, Error};
 use tidelog_protocol::{BusyReason, Host, InvalidReason, Level, Reply, RequestError, Routes};
 use tidelog_types::{Index, NodeId, Offset, PartitionId, Sequence, SessionId, SessionKey};
 

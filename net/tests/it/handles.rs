@@ -3,10 +3,10 @@
 use crate::nodes::{Nodes, P};
 use crate::waiting::{LONG, wait_for};
 use std::task::{Context, Waker};
-use tidelog::{
-    AppendOptions, Batch, Cluster, Engine, Error, LogChange, LogOptions, Offset, Offsets, Partition,
-    RequestError, Sequence, SessionKey, SessionRef, Start, TailEvent, Target, WriterOptions,
-};
+use tidelog::logs::LogChange;
+use tidelog::reads::{Start, TailEvent, Target};
+use tidelog::writes::{AppendOptions, Sequence, SessionKey, SessionRef, WriterOptions};
+use tidelog::{Batch, Cluster, Engine, Error, LogOptions, Offset, Offsets, Partition, RequestError};
 
 fn follower(nodes: &Nodes) -> u64 {
     1 + nodes.leader() % 3
@@ -24,9 +24,9 @@ fn live_and_die(cluster: &Cluster) {
     let mut tail = wal.tail(Start::First).into_iter().map(Result::unwrap);
     assert_eq!(tail.next(), Some(TailEvent::CaughtUp { end: Offset(0) }));
     let mut writer = wal.take_over().wait().unwrap();
-    let offsets = writer.send(Batch::from_iter(["a", "b", "c"])).wait().unwrap().wait().unwrap();
-    assert_eq!(offsets, Offsets::new(Offset(0), 3));
-    let checkpoint = wal.position(writer.end_at());
+    let done = writer.send(Batch::from_iter(["a", "b", "c"])).wait().unwrap().wait().unwrap();
+    assert_eq!(done.offsets, Offsets::new(Offset(0), 3));
+    let checkpoint = wal.token(writer.end_at());
     assert_eq!(writer.seal().wait().unwrap().end, Offset(3));
     assert_eq!(tail.skip(3).collect::<Vec<_>>(), [TailEvent::Sealed { end: Offset(3) }]);
     writer.trim(Offset(1)).wait().unwrap();
@@ -36,7 +36,10 @@ fn live_and_die(cluster: &Cluster) {
     let described = log.describe().wait().unwrap().all().unwrap();
     assert!(described.iter().all(|partition| partition.settings.require_fence));
     let grow = |partitions| cluster.alter_log("wal", LogChange::new().partitions(partitions)).wait();
-    assert_eq!(grow(3).unwrap().seal_with(tidelog::Authority::Force).wait().unwrap().all().unwrap().len(), 3);
+    assert_eq!(
+        grow(3).unwrap().seal_with(tidelog::writes::Authority::Force).wait().unwrap().all().unwrap().len(),
+        3
+    );
     assert!(grow(4).unwrap_err().to_string().contains("is sealed"));
     cluster.delete_log("wal").wait().unwrap();
     assert!(matches!(cluster.delete_log("wal").wait(), Err(Error::NoSuchLog { .. })));

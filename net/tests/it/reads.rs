@@ -5,8 +5,9 @@ use crate::waiting::wait_for;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog::Level as Own;
+use tidelog_client::Error;
+use tidelog_client::reads::{TailEvent, Target};
 use tidelog_client::wire::ClientRequest;
-use tidelog_client::{Error, TailEvent, Target};
 use tidelog_protocol::{
     InvalidReason, Level, Read, ReadToken, Request, RequestError, Start, Until, WaitPolicy,
 };
@@ -75,8 +76,8 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
     let read = |level, id| client.request(ClientRequest::read(P, .., level).at(Target::Node(NodeId(id))));
     for round in 0..40 {
         let at = client.partition_by_id(P).append(format!("{round}")).wait().unwrap();
-        let token = client.partition_by_id(P).token(at.position).unwrap();
-        assert_eq!(nodes.partition(1).token(at.position), Some(token));
+        let token = client.partition_by_id(P).read_token(at.position).unwrap();
+        assert_eq!(nodes.partition(1).read_token(at.position), Some(token));
         for id in 1..=3 {
             let read = replica_at(&client, id).read_page(at.offsets.start.., Level::Session(token)).wait();
             assert_eq!(read.unwrap().records[0].index, at.index);
@@ -98,8 +99,8 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
     // For a token beyond the end of the log, the error says how far the log reaches.
     let at = client.partition_by_id(P).append("last").wait().unwrap();
     let ahead = Position::new(Index(at.index.0 + 1000), at.generation);
-    let token = client.partition_by_id(P).token(ahead).unwrap();
-    read(Level::Session(client.partition_by_id(P).token(at.position).unwrap()), 2).wait().unwrap();
+    let token = client.partition_by_id(P).read_token(ahead).unwrap();
+    read(client.partition_by_id(P).token(&at).level(), 2).wait().unwrap();
     let mut request = ClientRequest::read(P, .., Level::Session(token)).at(Target::Node(NodeId(2)));
     let Request::Read(Read::Records { wait_policy, .. }) = &mut request.request else { panic!("a read") };
     wait_policy.time = Duration::from_millis(300);
@@ -276,7 +277,7 @@ fn a_read_by_token_leaves_a_node_that_is_cut_off() {
     nodes.stop(1);
     let writer = nodes.client();
     let at = writer.partition_by_id(P).append("without node 1").wait().unwrap();
-    let level = Level::Session(writer.partition_by_id(P).token(at.position).unwrap());
+    let level = writer.partition_by_id(P).token(&at).level();
     let read = nodes.open_cut_off(1).partition_by_id(P).read_page(at.offsets.start.., level).wait().unwrap();
     assert_eq!(read.records[0].payload, "without node 1");
     nodes.close();

@@ -4,9 +4,10 @@
 use std::io::Cursor;
 use std::path::Path;
 use std::time::Duration;
+use tidelog::Engine;
 use tidelog::config::Config;
+use tidelog::embedded::MachineFactory;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
-use tidelog::{Engine, MachineFactory};
 use tidelog_client::wire::ClientRequest;
 use tidelog_client::{Client, ClientOptions, Error, Level, Outcome, RequestError};
 use tidelog_protocol::{Read, Request, Until, WaitPolicy};
@@ -46,25 +47,25 @@ impl StateMachine for Previous {
 #[test]
 fn a_client_gets_the_results_of_a_state_machine() {
     let data = tempfile::tempdir().unwrap();
-    let machines = |name: &tidelog::PartitionName| {
+    let machines = |name: &tidelog::embedded::PartitionName| {
         (name.id == P).then(|| Box::new(Previous(Vec::new())) as Box<dyn StateMachine>)
     };
     let (node, client) = served(data.path(), 2, Box::new(machines));
     let result = |payload: &'static [u8]| client.partition_by_id(P).append(payload).wait().unwrap().result;
-    assert_eq!(result(b"first").as_deref(), Some(&b""[..]), "an empty result is not none");
-    assert_eq!(result(b"second").as_deref(), Some(&b"first"[..]));
+    assert_eq!(result(b"first").as_deref(), Ok(&b""[..]), "an empty result is not none");
+    assert_eq!(result(b"second").as_deref(), Ok(&b"first"[..]));
     let session = client.partition_by_id(P).open_session(SessionKey(7)).wait().unwrap();
     let once = SessionRef { session, sequence: Sequence(1) };
     let third = client.partition_by_id(P).append_once(once, "third").wait().unwrap();
     let again = client.partition_by_id(P).append_once(once, "third").wait().unwrap();
-    assert_eq!(third.result.as_deref(), Some(&b"second"[..]));
+    assert_eq!(third.result.as_deref(), Ok(&b"second"[..]));
     assert_eq!(
         (again.position, again.result),
-        (third.position, None),
+        (third.position, third.result),
         "the retry came after the entry was applied"
     );
     let plain = client.partition_by_id(PartitionId(1)).append("a").wait().unwrap();
-    assert_eq!(plain.result, None);
+    assert_eq!(plain.result, Err(tidelog::NoResult::NoStateMachine));
     drop(client);
     node.close().unwrap();
 }

@@ -11,7 +11,7 @@ use tidelog_protocol::{RUN_APPENDS_MAX, Request, Write};
 use tidelog_testing::TestCluster;
 
 fn cluster_with_log(options: LogOptions) -> (TestCluster, Partition) {
-    let mut cluster = TestCluster::new(1, |_| tidelog::no_machines());
+    let mut cluster = TestCluster::new(1, |_| tidelog::embedded::no_machines());
     let log = cluster.run(cluster.client().cluster().create_log("runs", options)).unwrap();
     (cluster, log.partition(0))
 }
@@ -73,7 +73,7 @@ fn a_quota_stops_a_run_in_its_middle() {
 
 #[test]
 fn a_run_follows_the_leader_and_each_append_keeps_its_time_out() {
-    let mut cluster = TestCluster::new(3, |_| tidelog::no_machines());
+    let mut cluster = TestCluster::new(3, |_| tidelog::embedded::no_machines());
     let log = cluster.client().partition_by_id(P).within(Duration::from_secs(60));
     cluster.run(log.append("1")).unwrap();
     let next = tidelog::NodeId(cluster.leader(P).0 % 3 + 1);
@@ -133,7 +133,7 @@ fn only_an_intact_run_within_the_limits_is_split() {
 #[test]
 fn each_append_of_a_run_counts_against_the_limit_on_uncommitted_entries() {
     let limit = [("replication.uncommitted_entries", "16")];
-    let mut cluster = TestCluster::with(1, 3, &limit, |_| tidelog::no_machines());
+    let mut cluster = TestCluster::with(1, 3, &limit, |_| tidelog::embedded::no_machines());
     let log = cluster.client().partition_by_id(P);
     cluster.run(log.append("first")).unwrap();
     let leader = cluster.leader(P);
@@ -156,7 +156,7 @@ fn a_run_at_the_wrong_shard_is_forwarded_in_its_order() {
     let client = nodes.client();
     let log = client.partition_by_id(tidelog::PartitionId(1)).within(crate::waiting::LONG);
     log.append("first").wait().unwrap();
-    let wrong = log.at(tidelog_client::Target::Address(nodes.addresses(1)[0].clone()));
+    let wrong = log.at(tidelog_client::reads::Target::Address(nodes.addresses(1)[0].clone()));
     // Shard 0 redirects for a while, and then forwards.
     let first = crate::waiting::wait_for("forwarding", || wrong.append("x").wait().ok()).offsets.end.0;
     let (mut queue, mut done) = (client.request_queue(16), Vec::new());
@@ -175,8 +175,9 @@ fn a_run_at_the_wrong_shard_is_forwarded_in_its_order() {
 fn runs_wait_at_the_limit_of_their_connection_and_keep_their_order() {
     // With a quota, each append has its own answer.
     for options in [LogOptions::until_trimmed(), LogOptions::until_trimmed().quota(1 << 30)] {
-        let mut cluster =
-            TestCluster::with(1, 1, &[("limits.requests_in_flight", "20")], |_| tidelog::no_machines());
+        let mut cluster = TestCluster::with(1, 1, &[("limits.requests_in_flight", "20")], |_| {
+            tidelog::embedded::no_machines()
+        });
         let log = cluster.run(cluster.client().cluster().create_log("runs", options)).unwrap().partition(0);
         let lengths = Vec::from_iter([5000].into_iter().chain(0..100));
         let done = Vec::from_iter(append_all(&mut cluster, &log, &lengths).into_iter().map(Result::unwrap));

@@ -4,10 +4,12 @@ use crate::nodes::Nodes;
 use crate::waiting::{LONG, wait_for};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tidelog::PartitionId;
 use tidelog::config::Config;
-use tidelog::{NodeStatus, PartitionId};
+use tidelog::status::NodeStatus;
+use tidelog_client::reads::Target;
 use tidelog_client::wire::ClientRequest;
-use tidelog_client::{Client, ClientOptions, Level, Target};
+use tidelog_client::{Client, ClientOptions, Level};
 use tidelog_protocol::{AdminReply, Read, Reply, Request, Until, WaitPolicy};
 use tidelog_types::{Index, NodeId, Offset};
 

@@ -158,7 +158,7 @@ fn a_named_node_is_found_though_the_first_address_hangs() {
     for seed in 0..20 {
         let mut cluster = cluster(seed, 2, [1, 2, 3]);
         hang(&mut cluster, 1, seed % 2 == 0);
-        let target = tidelog_net::client::Target::Node(tidelog_types::NodeId(3));
+        let target = tidelog_net::client::reads::Target::Node(tidelog_types::NodeId(3));
         let status = ClientRequest::status(target).within(Duration::from_millis(500));
         call(&mut cluster, CLIENT, status, 500 * MS).unwrap();
     }

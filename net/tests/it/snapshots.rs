@@ -8,9 +8,10 @@ use std::io::Read;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use tidelog::Engine;
 use tidelog::config::Config;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
-use tidelog::{Engine, PartitionStatus};
+use tidelog::status::PartitionStatus;
 use tidelog_client::{Client, ClientOptions};
 use tidelog_types::PartitionId;
 
@@ -75,7 +76,8 @@ fn start(dir: &Path, addresses: &[SocketAddr; 3], id: u64) -> Node {
     let machine = Shared::default();
     let own = machine.clone();
     let config = Config::parse(&text, "a test").unwrap();
-    let machines = move |_: &tidelog::PartitionName| Some(Box::new(own.clone()) as Box<dyn StateMachine>);
+    let machines =
+        move |_: &tidelog::embedded::PartitionName| Some(Box::new(own.clone()) as Box<dyn StateMachine>);
     Node { engine: tidelog_net::open_with(config, Box::new(machines)).unwrap(), machine }
 }
 

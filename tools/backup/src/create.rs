@@ -26,7 +26,8 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::pin::{Pin, pin};
-use tidelog_client::{Client, LogInfo, LogState};
+use tidelog_client::Client;
+use tidelog_client::logs::{LogInfo, LogState};
 use tidelog_metadata::{Command, Core};
 use tidelog_types::{At, CursorName, PartitionId};
 

@@ -4,8 +4,9 @@ use crate::remote::RemotePartition;
 use crate::{Error, REQUESTS_MAX, Result, each};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tidelog_client::Client;
+use tidelog_client::reads::Target;
 use tidelog_client::wire::ClientRequest;
-use tidelog_client::{Client, Target};
 use tidelog_protocol::{NodeStatus, Read, Reply, Request};
 use tidelog_types::{NodeId, PartitionId};
 

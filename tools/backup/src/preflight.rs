@@ -10,7 +10,8 @@ use crate::remote::RemotePartition;
 use crate::{COPIES_MAX, Error, Progress, REQUESTS_MAX, Result, Store, each};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use tidelog_client::{Client, LogRefusal};
+use tidelog_client::Client;
+use tidelog_client::errors::LogRefusal;
 use tidelog_metadata::{AccountChange, Command, Core, Outcome, PlacementNode};
 use tidelog_types::{Control, Import, Index, NodeId, Offset, Position};
 

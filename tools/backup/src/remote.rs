@@ -4,8 +4,10 @@ use crate::{Error, Result, pauses};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use std::time::Duration;
+use tidelog_client::Client;
+use tidelog_client::logs::LogInfo;
+use tidelog_client::reads::Target;
 use tidelog_client::wire::ClientRequest;
-use tidelog_client::{Client, LogInfo, Target};
 use tidelog_metadata::Core;
 use tidelog_protocol::{
     Bounds, Cursor, Description, Expiry, Export, InvalidReason, Level, Operation, Read, Records, Reply,

@@ -15,7 +15,8 @@ use std::time::Duration;
 use tidelog::internal::request::{AdminReply, Appended, Reply, RequestError};
 use tidelog_io::Wait;
 use tidelog_net::client::wire::FinishedRequest;
-use tidelog_net::{ClientOptions, ClientRequest, Error, Target};
+use tidelog_net::reads::Target;
+use tidelog_net::{ClientOptions, ClientRequest, Error};
 use tidelog_sim::{Random, World};
 use tidelog_testing::internal::BareClient;
 use tidelog_types::{Monotonic, NodeId, PartitionId};
@@ -406,7 +407,7 @@ impl Client {
                 Ok(None)
             }
             (SentRequest::Lease(asked), Ok(Reply::Appended { result, .. })) => {
-                if believed && let Some(result) = result {
+                if believed && let Ok(result) = result {
                     self.answered(asked, &result, checkers)?;
                 }
                 Ok(None)

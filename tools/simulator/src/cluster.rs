@@ -259,7 +259,7 @@ impl Cluster {
             self.world.crash_at(id, operation, moment);
         }
         let (machines, journal) = (self.profile.has_machines(id), node.journal.clone());
-        let factory = || -> tidelog::MachineFactory {
+        let factory = || -> tidelog::embedded::MachineFactory {
             let journal = journal.clone();
             Box::new(move |partition| machines.then(|| journal.machine(partition.id)))
         };

@@ -16,7 +16,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tails::Tails;
 use tidelog::internal::engine::Handles;
-use tidelog::{Appended, Batch, Completed, Error, Level, Page, Partition, Pending, RequestQueue};
+use tidelog::reads::Page;
+use tidelog::writes::{Completed, RequestQueue};
+use tidelog::{Appended, Batch, Error, Level, Partition, Pending};
 use tidelog_sim::Random;
 use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
 use tidelog_types::{Generation, Index, Monotonic, Offset, PartitionId, Position};
@@ -35,7 +37,7 @@ const PAYLOAD_MAX: u64 = 4096;
 
 /// A copy of a batch that the node may write from where it lies.
 fn in_place(batch: &Batch) -> Batch {
-    let mut buffer = tidelog::BufferPool::new(0).take(batch.payload().len());
+    let mut buffer = tidelog::hosting::BufferPool::new(0).take(batch.payload().len());
     buffer.truncate(batch.payload().len());
     buffer.copy_from_slice(batch.payload());
     Batch::from_parts(batch.head(), buffer.freeze()).in_place()
@@ -240,7 +242,8 @@ impl Embedder {
                 (Level::Stale(Duration::from_nanos(most)), history.floor_before(partition, most))
             }
             2 if let Some((index, generation)) = history.newest(partition)
-                && let Some(token) = handle.token(Position::new(Index(index), Generation(generation))) =>
+                && let Some(token) =
+                    handle.read_token(Position::new(Index(index), Generation(generation))) =>
             {
                 (Level::Session(token), index)
             }
@@ -317,8 +320,8 @@ impl Embedder {
             Ok(done) => {
                 let (history, commits) = checkers.clients();
                 history.acked(append, &done, commits)?;
-                let is_missing = done.result.is_none()
-                    && history.result(append.partition, done.index.0, commits).is_some();
+                let is_missing =
+                    done.result.is_err() && history.result(append.partition, done.index.0, commits).is_some();
                 ensure(27, !is_missing || self.may_lack_result(&done, append.partition, shard), || {
                     format!(
                         "embedder {}: partition {}: entry {} was acknowledged without its result, by a leader that can apply it",

@@ -2,7 +2,8 @@
 //! once that it has caught up, after it has delivered everything that was acknowledged before it began.
 
 use crate::checkers::{Checkers, Violation, broken, ensure};
-use tidelog::{Error, RequestError, Start, TailError, TailEvent};
+use tidelog::reads::{Start, TailError, TailEvent};
+use tidelog::{Error, RequestError};
 use tidelog_sim::Random;
 use tidelog_types::Offset;
 

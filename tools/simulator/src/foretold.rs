@@ -1,8 +1,9 @@
 //! Invariant 23: the tools judge a directory in the same way as the following start of its node.
 
 use std::collections::BTreeMap;
+use tidelog::EngineError;
+use tidelog::embedded::RecoveryReason;
 use tidelog::internal::{Node, Options};
-use tidelog::{EngineError, RecoveryReason};
 use tidelog_io::Io;
 use tidelog_types::{PartitionId, ShardId};
 use tidelog_wal::OpenError;

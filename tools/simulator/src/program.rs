@@ -15,7 +15,8 @@ use std::time::Duration;
 use tidelog::internal::request::{Level, Reply};
 use tidelog_io::Wait;
 use tidelog_metadata::{Answer, Command, Outcome, Query};
-use tidelog_net::{ClientOptions, ClientRequest, Error, Target};
+use tidelog_net::reads::Target;
+use tidelog_net::{ClientOptions, ClientRequest, Error};
 use tidelog_sim::{Random, World};
 use tidelog_testing::internal::BareClient;
 use tidelog_types::{Generation, Monotonic, NodeId, PartitionId};
@@ -61,8 +62,10 @@ enum ProgramAnswer {
 impl ProgramAnswer {
     fn of(result: Result<Reply, Error>) -> Result<ProgramAnswer, Violation> {
         let told = match &result {
-            Err(_) | Ok(Reply::Appended { result: None, .. }) => Some(ProgramAnswer::Nothing),
-            Ok(Reply::Appended { position, result: Some(bytes), .. }) => {
+            Err(_) | Ok(Reply::Appended { result: Err(tidelog::NoResult::NoStateMachine), .. }) => {
+                Some(ProgramAnswer::Nothing)
+            }
+            Ok(Reply::Appended { position, result: Ok(bytes), .. }) => {
                 Outcome::decode(bytes).map(|outcome| ProgramAnswer::Outcome(outcome, position.generation))
             }
             Ok(Reply::Answer { answer }) if answer.is_empty() => Some(ProgramAnswer::Nothing),

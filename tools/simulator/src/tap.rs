@@ -262,7 +262,7 @@ impl Transport for TapTransport {
     fn introduce(&mut self, io: &mut dyn Io, hello: Hello) {
         self.inner.introduce(io, hello);
     }
-    fn traffic(&self) -> tidelog::Traffic {
+    fn traffic(&self) -> tidelog::status::Traffic {
         self.inner.traffic()
     }
     fn queues(&self) -> Vec<QueueLevel> {
@@ -286,7 +286,7 @@ impl Transport for TapTransport {
     fn directory_key(&self) -> Option<tidelog_types::DirectoryKey> {
         self.inner.directory_key()
     }
-    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: tidelog::Address) {
+    fn seek(&mut self, io: &mut dyn Io, node: NodeId, address: tidelog::reads::Address) {
         self.inner.seek(io, node, address);
     }
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<TransportEvent>) {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::fmt::Result;
 use std::sync::Arc;
 use tidelog::config::Config;
-use tidelog::{Histogram, NodeStatus, PeerReport, ReplicaRole, ShardReport, SymptomKind};
+use tidelog::status::{Histogram, NodeStatus, PeerReport, ReplicaRole, ShardReport, SymptomKind};
 
 /// The name, the type, the help text and the value of a metric.
 type MetricRow<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);

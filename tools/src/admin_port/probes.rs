@@ -3,7 +3,7 @@
 use super::http::Response;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog::{ShardReport, SymptomKind};
+use tidelog::status::{ShardReport, SymptomKind};
 
 /// The interval between two looks at the shards.
 pub(super) const BEAT: Duration = Duration::from_secs(1);
@@ -76,7 +76,7 @@ pub(super) fn page(checks: &[(&str, Check)]) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog::Symptom;
+    use tidelog::status::Symptom;
     use tidelog_types::filled;
 
     #[test]

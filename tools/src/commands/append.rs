@@ -19,7 +19,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 use tidelog::internal::request::Reply;
-use tidelog::{Batch, Completed, Error, Level, RequestError, RequestQueue};
+use tidelog::writes::{Completed, RequestQueue};
+use tidelog::{Batch, Error, Level, RequestError};
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientRequest};
 use tidelog_types::limits::{PAYLOAD_BYTES_MAX, RECORDS_MAX};
@@ -148,6 +149,9 @@ struct AppendLine {
     /// The state machine's result for the record, in base64. Absent if it is unknown, or if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     result: Option<String>,
+    /// The reason why the result of a state machine is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    no_result: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     /// The offset that the next record gets, if the record was refused because of --expect or a seal.
@@ -178,7 +182,7 @@ impl AppendLine {
                 offset: Some(offsets.start.get()),
                 generation: Some(position.generation.get()),
                 index: Some(position.index.get()),
-                result: result.as_deref().map(base64),
+                result: result.as_deref().ok().map(base64), no_result: result.as_ref().err().filter(|why| **why != tidelog::NoResult::NoStateMachine).map(ToString::to_string),
                 ..line
             },
             Ok(_) => {
@@ -312,7 +316,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                         _ => {}
                     }
                     if let Ok(Reply::Appended { position, .. }) = &done.outcome {
-                        line.token = handle.token(*position).map(|token| token.to_string());
+                        line.token = handle.read_token(*position).map(|token| token.to_string());
                     }
                     report.done(done.tag, line)?;
                 }
@@ -646,7 +650,7 @@ mod tests {
             let reply = Ok(Reply::Appended {
                 offsets: Offsets::new(Offset(5), 1),
                 position,
-                result: result.map(Into::into),
+                result: result.map(Into::into).ok_or(tidelog::NoResult::NoStateMachine),
             });
             serde_json::to_string(&AppendLine::of(&reply)).unwrap()
         };

@@ -6,7 +6,7 @@ use crate::flag;
 use crate::output::about;
 use serde::Serialize;
 use std::time::Duration;
-use tidelog::Cursor;
+use tidelog::logs::Cursor;
 use tidelog_types::{At, CursorName, LogName};
 
 pub(crate) const EXAMPLES: &str = "Examples:

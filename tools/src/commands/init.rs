@@ -25,7 +25,7 @@ pub(crate) struct Args {
     config: PathBuf,
     /// Create the directory for a node that joins a running cluster: addresses of some of its nodes
     #[arg(long, value_name = "A,B,C", value_delimiter = ',', value_parser = crate::flag::address)]
-    join: Vec<tidelog::Address>,
+    join: Vec<tidelog::reads::Address>,
     #[command(flatten)]
     output: OutputArgs,
 }

@@ -12,7 +12,8 @@ use std::pin::Pin;
 use std::task::Poll;
 use tidelog_metadata::VALUE_BYTES_MAX;
 use tidelog_net::Error;
-use tidelog_net::client::{Change, Conflict, Outcome, WatchError};
+use tidelog_net::client::Outcome;
+use tidelog_net::client::coordination::{Change, Conflict, WatchError};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog core put jobs/limit 20 --cluster 127.0.0.1:7101

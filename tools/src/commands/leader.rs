@@ -8,10 +8,12 @@ use crate::output::{Failures, Output, OutputArgs, Printer, count};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tidelog::RequestError;
+use tidelog::errors::TransferReason;
 use tidelog::internal::request::{AdminReply, Reply};
-use tidelog::{RequestError, TransferReason};
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientRequest, Completed, Error, RequestQueue};
+use tidelog_net::writes::{Completed, RequestQueue};
+use tidelog_net::{Client, ClientRequest, Error};
 use tidelog_types::{NodeId, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:

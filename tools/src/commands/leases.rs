@@ -12,7 +12,8 @@ use std::time::Duration;
 use tidelog_bench::clock;
 use tidelog_metadata::{LEASE_TIME_MS, check_name};
 use tidelog_net::Error;
-use tidelog_net::client::{Claim, ConsistentCore, HeldTask, Outcome, ResourceHeld, TaskEvent};
+use tidelog_net::client::coordination::{Claim, HeldTask, ResourceHeld, TaskEvent};
+use tidelog_net::client::{ConsistentCore, Outcome};
 use tidelog_types::Fence;
 
 pub(crate) const LEASE_EXAMPLES: &str = "Examples:

@@ -24,7 +24,8 @@ use tidelog::internal::request::{
     AdminReply, Level, NodeStatus, PartitionStatus, ReplicaRole, Reply, RequestError,
 };
 use tidelog_bench::clock;
-use tidelog_net::{Client, ClientRequest, Error, Target};
+use tidelog_net::reads::Target;
+use tidelog_net::{Client, ClientRequest, Error};
 use tidelog_types::{Index, NodeId, Offset, PartitionId, Position};
 
 pub(crate) const EXAMPLES: &str = "Example:

@@ -10,8 +10,11 @@ use serde::Serialize;
 use std::io::Write;
 use std::time::Duration;
 use tidelog::internal::request::{Read, Reply, Request, WaitPolicy};
-use tidelog::{Error, Level as EngineLevel, Page, Partition, ReadToken, Record, RequestError, Start};
-use tidelog_net::{Client, ClientRequest, Target};
+use tidelog::positions::ReadToken;
+use tidelog::reads::{Page, Start};
+use tidelog::{Error, Level as EngineLevel, Partition, Record, RequestError};
+use tidelog_net::reads::Target;
+use tidelog_net::{Client, ClientRequest};
 use tidelog_types::{NodeId, Offset, PartitionId};
 
 pub(crate) const READ_EXAMPLES: &str = "Examples:

@@ -11,8 +11,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tidelog::Engine;
 use tidelog::config::Config;
-use tidelog::{Address, Engine};
+use tidelog::reads::Address;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog serve --dev --dir single --listen 127.0.0.1:7101

@@ -5,7 +5,7 @@ use crate::failure::{Exit, Failure};
 use crate::output::OutputArgs;
 use crate::roll_call::nodes_of;
 use serde::Serialize;
-use tidelog::NodeStatus;
+use tidelog::status::NodeStatus;
 use tidelog_types::{Index, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:

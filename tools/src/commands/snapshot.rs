@@ -10,7 +10,9 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 use tidelog::internal::request::{AdminReply, Reply};
 use tidelog_bench::clock;
-use tidelog_net::{ClientRequest, Completed, Error, RequestQueue, Target};
+use tidelog_net::reads::Target;
+use tidelog_net::writes::{Completed, RequestQueue};
+use tidelog_net::{ClientRequest, Error};
 use tidelog_types::{Address, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:

@@ -7,7 +7,9 @@ use crate::output::{Output, OutputArgs, Printer};
 use crate::roll_call::{self, ClusterName, NodeLine};
 use std::collections::BTreeMap;
 use tidelog::internal::space::about;
-use tidelog::{FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, SnapshotProgress, WaitStatus};
+use tidelog::status::{
+    FollowerStatus, NodeStatus, PartitionStatus, ReplicaRole, SnapshotProgress, WaitStatus,
+};
 use tidelog_types::{Index, NodeId, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Examples:

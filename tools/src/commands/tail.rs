@@ -9,9 +9,10 @@ use crate::{flag, interrupted, logging};
 use serde::Serialize;
 use std::task::Poll;
 use std::time::Duration;
-use tidelog::{Error, Level, RequestError, Start, TailError, TailEvent};
+use tidelog::reads::{Start, TailError, TailEvent};
+use tidelog::{Error, Level, RequestError};
 use tidelog_bench::clock;
-use tidelog_net::Target;
+use tidelog_net::reads::Target;
 use tidelog_types::{NodeId, Offset};
 
 pub(crate) const EXAMPLES: &str = "Examples:

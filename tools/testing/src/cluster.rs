@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::config::Config;
+use tidelog::embedded::{MachineFactory, Role};
 use tidelog::internal::Options;
 use tidelog::internal::engine::commands;
-use tidelog::{EngineError, LocalReplica, MachineFactory, NodeId, PartitionId, Role};
+use tidelog::{EngineError, LocalReplica, NodeId, PartitionId};
 use tidelog_client::internal::Driver;
 use tidelog_client::{Admin, Client, ClientOptions, Error};
 use tidelog_io::Io;
@@ -26,7 +27,7 @@ const PATIENCE: Duration = Duration::from_secs(600);
 /// # Examples
 /// ```
 /// use tidelog::{Level, PartitionId};
-/// let mut cluster = tidelog_testing::TestCluster::new(3, |_| tidelog::no_machines());
+/// let mut cluster = tidelog_testing::TestCluster::new(3, |_| tidelog::embedded::no_machines());
 /// let orders = cluster.client().partition_by_id(PartitionId(0));
 /// cluster.run(orders.append("two apples"))?;
 /// let leader = cluster.leader(PartitionId(0));
@@ -213,7 +214,7 @@ impl TestCluster {
     pub(crate) fn begin_replacement(
         &mut self,
         node: NodeId,
-    ) -> tidelog::Pending<tidelog_client::NodeProgress> {
+    ) -> tidelog::Pending<tidelog_client::placement::NodeProgress> {
         self.world.wipe(node.0);
         self.configs.entry(node.0).and_modify(|config| config.joins = true);
         self.start(node);

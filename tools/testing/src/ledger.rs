@@ -5,12 +5,13 @@
 
 use crate::files::Files;
 use crate::simulation::Subject;
+use crate::spares::{COPY, Spares, TWIN};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as Place;
 use std::io::{self, Read};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tidelog::NodeId;
-use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot, StateMachine, Stored};
+use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
 
 /// The number of differing lines that a message shows of each state.
 const LINES_SHOWN: usize = 3;
@@ -24,14 +25,28 @@ pub(crate) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Default)]
 pub(crate) struct Ledger {
     /// The committed records, each with the result of its entry and the node that applied it first.
-    pub(crate) records: Vec<(Vec<u8>, Option<Vec<u8>>, NodeId)>,
+    pub(crate) records: Vec<(Vec<u8>, Option<Vec<u8>>, Who)>,
     /// The first description of the state after each number of records, and its node.
-    states: BTreeMap<u64, (String, NodeId)>,
+    states: BTreeMap<u64, (String, Who)>,
     pub(crate) nodes: BTreeMap<NodeId, MachineRecord>,
     /// The first violation.
     pub(crate) violation: Option<String>,
     pub(crate) installs: u64,
     pub(crate) compared: u64,
+}
+
+/// A replica in messages.
+#[derive(Clone, Copy)]
+pub(crate) struct Who(NodeId);
+
+impl std::fmt::Display for Who {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.0 {
+            TWIN => f.write_str("a replica with batches of one entry"),
+            COPY => f.write_str("a replica"),
+            node => write!(f, "node {node}"),
+        }
+    }
 }
 
 /// The state machine of one node.
@@ -57,9 +72,10 @@ impl Ledger {
     /// Compares the state of `node` after `end` records with the reference. `how` says how it came about.
     fn reach(&mut self, node: NodeId, end: u64, state: String, (how, advice): (&str, &str)) {
         self.machine_record(node).end = Some(end);
+        let who = Who(node);
         let (reference, first) = match self.states.entry(end) {
             Place::Vacant(place) => {
-                place.insert((state, node));
+                place.insert((state, who));
                 return;
             }
             Place::Occupied(place) => place.into_mut(),
@@ -71,19 +87,20 @@ impl Ledger {
                 lines = "\n  the same lines, in another order or number".into();
             }
             let what = format!(
-                "node {node} {how}. Its state should hold {end} records, and differs from the one that node {first} had earlier with as many:{lines}\n{advice}"
+                "{who} {how}. Its state should hold {end} records, and differs from the one that {first} had earlier with as many:{lines}\n{advice}"
             );
             self.violate(what);
         }
     }
 
     fn note_entry(&mut self, node: NodeId, entry: &Entry<'_>, result: Option<&[u8]>) {
+        let who = Who(node);
         for (offset, record) in entry.offsets.into_iter().zip(entry.records()) {
             match self.records.get(offset.0 as usize) {
-                None => self.records.push((record.to_vec(), result.map(<[u8]>::to_vec), node)),
+                None => self.records.push((record.to_vec(), result.map(<[u8]>::to_vec), who)),
                 Some((known, ..)) if known != record => self.violate(format!("the log has two records at offset {offset}")),
                 Some((_, known, first)) if known.as_deref() != result => self.violate(format!(
-                    "the record \"{}\" has the result \"{}\" on node {node}, and had \"{}\" on node {first}.\n{NOT_DETERMINISTIC}",
+                    "the record \"{}\" has the result \"{}\" on {who}, and had \"{}\" on {first}.\n{NOT_DETERMINISTIC}",
                     record.escape_ascii(),
                     result.unwrap_or_default().escape_ascii(),
                     known.as_deref().unwrap_or_default().escape_ascii()
@@ -103,10 +120,12 @@ fn only_in(name: &str, state: &str, other: &str) -> String {
 }
 
 /// The parts of a run that its state machines use.
-pub(crate) struct RunState<S> {
+pub(crate) struct RunState<S: Subject> {
     pub(crate) subject: S,
     pub(crate) ledger: Mutex<Ledger>,
     pub(crate) files: Mutex<Files>,
+    /// `None` outside a run, and during a call of a spare.
+    pub(crate) spares: Mutex<Option<Spares<S>>>,
 }
 
 /// The program's state machine on one node.
@@ -117,6 +136,16 @@ pub(crate) struct WatchedMachine<S: Subject> {
 }
 
 impl<S: Subject> WatchedMachine<S> {
+    pub(crate) fn new(node: NodeId, shared: &Arc<RunState<S>>) -> WatchedMachine<S> {
+        let dir = lock(&shared.files).dir(node);
+        std::fs::create_dir_all(&dir).expect("the temporary directory can be written");
+        WatchedMachine {
+            node,
+            machine: Arc::new(Mutex::new(shared.subject.machine(&dir))),
+            shared: Arc::clone(shared),
+        }
+    }
+
     /// Makes a call within which the node may crash.
     fn call<T>(&self, name: &'static str, call: impl FnOnce(&mut S::Machine) -> T) -> T {
         lock(&self.shared.files).calling = Some((self.node, name));
@@ -134,21 +163,22 @@ impl<S: Subject> WatchedMachine<S> {
 impl<S: Subject> StateMachine for WatchedMachine<S> {
     fn open(&mut self) -> Result<Stored> {
         let (node, opened) = (self.node, self.call("open", StateMachine::open));
+        let who = Who(node);
         let end = if let Ok(Stored::At(at)) = opened { at.end.0 } else { 0 };
         let mut ledger = lock(&self.shared.ledger);
         let (flushed, after) =
             (ledger.machine_record(node).flushed, ledger.machine_record(node).last_end.clone());
         match &opened {
-            Err(tidelog::state_machine::MachineError::RetryAfter(_)) => return opened,
+            Err(MachineError::RetryAfter(_)) => return opened,
             Err(error) => ledger.violate(format!(
-                "node {node} cannot open its state {after}: {error}\nA state on disk must survive a crash at any moment"
+                "{who} cannot open its state {after}: {error}\nA state on disk must survive a crash at any moment"
             )),
             Ok(_) if end < flushed => ledger.violate(format!(
-                "node {node} had flushed {flushed} records, but {after} its state holds only {end}.\n`flush` must make everything durable that was applied"
+                "{who} had flushed {flushed} records, but {after} its state holds only {end}.\n`flush` must make everything durable that was applied"
             )),
             Ok(_) => {
                 drop(ledger);
-                let advice = "`apply` and `install` must store the position atomically with their changes";
+                let advice = "`apply` and `install` must store the position of the last entry atomically with their changes";
                 self.reach(end, (&format!("has opened its state {after}"), advice));
             }
         }
@@ -162,6 +192,13 @@ impl<S: Subject> StateMachine for WatchedMachine<S> {
         drop(ledger);
         let end = batch.last().map_or(0, |last| last.offsets.end.0);
         self.reach(end, ("has applied a batch", NOT_DETERMINISTIC));
+        let Some(mut spares) = lock(&self.shared.spares).take() else { return Ok(()) };
+        match spares.follow(self.node, batch, results) {
+            Ok(()) => *lock(&self.shared.spares) = Some(spares),
+            // A spare cannot wait, so the run goes on without them.
+            Err(MachineError::RetryAfter(_)) => {}
+            Err(error) => lock(&self.shared.ledger).violate(format!("a replica has failed: {error}")),
+        }
         Ok(())
     }
 
@@ -184,7 +221,7 @@ impl<S: Subject> StateMachine for WatchedMachine<S> {
         // The node needs no entry that the old state had flushed.
         lock(&self.shared.ledger).machine_record(self.node).flushed = 0;
         self.call("install", |machine| machine.install(at, snapshot))?;
-        lock(&self.shared.ledger).installs += 1;
+        lock(&self.shared.ledger).installs += u64::from(self.node != COPY);
         let advice = "`snapshot` must return the whole state as it is at the call, and `install` must replace the whole state";
         self.reach(at.end.0, ("has installed a snapshot", advice));
         Ok(())

@@ -15,6 +15,8 @@ pub mod internal;
 mod ledger;
 #[cfg(feature = "simulate")]
 mod simulation;
+#[cfg(feature = "simulate")]
+mod spares;
 
 pub use cluster::TestCluster;
 #[cfg(feature = "simulate")]

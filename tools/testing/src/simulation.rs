@@ -6,12 +6,14 @@
 use crate::cluster::{TestCluster, ready};
 use crate::files::{self, Files, Image};
 use crate::ledger::{Ledger, RunState, WatchedMachine, lock};
+use crate::spares::Spares;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
-use tidelog::{Appended, EngineError, NodeId, Partition, PartitionId, Pending, RecoveryReason, StateMachine};
+use tidelog::embedded::RecoveryReason;
+use tidelog::{Appended, EngineError, NodeId, Partition, PartitionId, Pending, StateMachine};
 use tidelog_sim::Random;
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -40,6 +42,7 @@ pub trait Subject: Send + Sync + 'static {
     fn describe(&self, machine: &Self::Machine) -> String;
 
     /// Checks the state of each replica at the end of a run. `records` are all that were committed, in their order.
+    /// Only this check finds a mistake that all replicas make alike, such as leaving out a record.
     ///
     /// # Errors
     /// A sentence that says what is wrong.
@@ -92,7 +95,8 @@ impl std::error::Error for Failure {}
 /// power cuts with torn writes, partitions, clocks that drift and jump, a damaged WAL, a lost state, and a replaced node.
 ///
 /// Each state that a replica applies, installs or opens must equal every other state with the same records. Results must be
-/// equal too, every acknowledged record must be in the log, and a flush must survive a power cut.
+/// equal too, every acknowledged record must be in the log, and a flush must survive a power cut. Snapshots are read
+/// after further entries, and installed as a restore does it. Some appends have several records.
 ///
 /// The files of a state on disk are real, in a temporary directory. A node may crash before any system call that changes
 /// one. A power cut then sets each file back to its last `fsync`, or leaves it as it is. The model does not lose names, tear
@@ -127,14 +131,24 @@ impl std::error::Error for Failure {}
 /// # Ok::<(), tidelog_testing::Failure>(())
 /// ```
 pub fn simulate<S: Subject>(subject: S, seeds: impl IntoIterator<Item = u64>) -> Result<Report, Failure> {
-    let shared = Arc::new(RunState { subject, ledger: Mutex::default(), files: Mutex::default() });
+    let shared = Arc::new(RunState {
+        subject,
+        ledger: Mutex::default(),
+        files: Mutex::default(),
+        spares: Mutex::default(),
+    });
     let mut report = Report::default();
     for seed in seeds {
         let fail = |what| Failure { seed, what };
         let root =
             tempfile::tempdir().map_err(|error| fail(format!("there is no temporary directory: {error}")))?;
         (*lock(&shared.files), *lock(&shared.ledger)) = (Files::new(root.path()), Ledger::default());
-        let run = || Run::new(seed, &shared, &mut report).play();
+        let run = || {
+            *lock(&shared.spares) = Some(Spares::new(&shared));
+            let verdict = Run::new(seed, &shared, &mut report).play();
+            *lock(&shared.spares) = None;
+            verdict
+        };
         let watched = tidelog_io::watch_file_calls(run, |call| lock(&shared.files).see(call));
         watched
             .map_err(|error| fail(format!("this host does not let system calls be watched: {error}")))?
@@ -156,8 +170,8 @@ struct Run<'a, S: Subject> {
     random: Random,
     /// The time of the next append. `None` while there is no load.
     append_at: Option<u64>,
-    in_flight: Vec<(Vec<u8>, Pending<Appended>)>,
-    acknowledged: Vec<(Vec<u8>, Appended)>,
+    in_flight: Vec<(Vec<Vec<u8>>, Pending<Appended>)>,
+    acknowledged: Vec<(Vec<Vec<u8>>, Appended)>,
     /// The only node whose WAL gets damage. It may find that much later, and then refuse to start.
     damaged: NodeId,
 }
@@ -169,11 +183,9 @@ impl<'a, S: Subject> Run<'a, S> {
         let cluster = TestCluster::with(seed, NODES.len() as u64, &SETTINGS, move |node| {
             let (all, shared) = (Arc::clone(&all), Arc::clone(&parts));
             tidelog::machines(move |_| {
-                let dir = lock(&shared.files).dir(node);
-                std::fs::create_dir_all(&dir).expect("the temporary directory can be written");
-                let machine = Arc::new(Mutex::new(shared.subject.machine(&dir)));
-                lock(&all).insert(node, Arc::downgrade(&machine));
-                Some(WatchedMachine { node, machine, shared: Arc::clone(&shared) })
+                let watched = WatchedMachine::new(node, &shared);
+                lock(&all).insert(node, Arc::downgrade(&watched.machine));
+                Some(watched)
             })
         });
         let (log, random) = (cluster.client().partition_by_id(PARTITION), Random::new(seed));
@@ -397,8 +409,9 @@ impl<'a, S: Subject> Run<'a, S> {
 
     fn append(&mut self) {
         if self.in_flight.len() < IN_FLIGHT_MAX {
-            let record = self.shared.subject.record(&mut self.random);
-            self.in_flight.push((record.clone(), self.log.append(record)));
+            let count = if self.random.below(8) == 0 { 3 } else { 1 };
+            let records = Vec::from_iter((0..count).map(|_| self.shared.subject.record(&mut self.random)));
+            self.in_flight.push((records.clone(), self.log.append(tidelog::Batch::from_iter(records))));
         }
     }
 
@@ -427,10 +440,14 @@ impl<'a, S: Subject> Run<'a, S> {
     /// Compares the acknowledgements with the log, and lets the subject check the replicas.
     fn judge(self) -> Verdict {
         let ledger = std::mem::take(&mut *lock(&self.shared.ledger));
-        for (record, done) in &self.acknowledged {
-            let logged = ledger.records.get(done.offsets.start.0 as usize);
+        let all = self
+            .acknowledged
+            .iter()
+            .flat_map(|(records, done)| records.iter().zip(done.offsets).map(move |it| (it, done)));
+        for ((record, offset), done) in all {
+            let logged = ledger.records.get(offset.0 as usize);
             let fits = |result: &Option<Vec<u8>>| {
-                done.result.as_deref().is_none_or(|it| Some(it) == result.as_deref())
+                done.result.as_deref().ok().is_none_or(|it| Some(it) == result.as_deref())
             };
             if !logged.is_some_and(|(known, result, _)| known == record && fits(result)) {
                 return Err(format!(

@@ -10,8 +10,9 @@ use crate::node::ProcessExt;
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 use std::path::Path;
 use tidelog_metadata::Query;
+use tidelog_net::client::reads::Target;
 use tidelog_net::client::wire::Reply;
-use tidelog_net::client::{Level, NodeId, PartitionId, Target};
+use tidelog_net::client::{Level, NodeId, PartitionId};
 use tidelog_net::{Client, ClientOptions, ClientRequest};
 
 /// Appends unique records with a time-out of one second. Returns the outcome and error of each.

@@ -15,7 +15,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine, Stored};
-use tidelog_client::{Error, Level, LogOptions, Offset, Partition, Target};
+use tidelog_client::reads::Target;
+use tidelog_client::{Error, Level, LogOptions, Offset, Partition};
 use tidelog_types::NodeId;
 
 const TEST: &str = "states::every_state_equals_its_ledger";

@@ -7,7 +7,8 @@ use crate::full::log_bytes;
 use crate::kernel::with_data_on;
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
 use std::time::Duration;
-use tidelog_net::client::{Cluster, LogChange, LogOptions, Offset, Partition, connect};
+use tidelog_net::client::logs::LogChange;
+use tidelog_net::client::{Cluster, LogOptions, Offset, Partition, connect};
 
 const RECORD_BYTES: u64 = 16_000;
 const SEGMENT_BYTES: u64 = 16 << 20;

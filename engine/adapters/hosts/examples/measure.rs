@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use tidelog::{Engine, PartitionId, config::Config, no_machines};
+use tidelog::{Engine, PartitionId, config::Config, embedded::no_machines};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
-use tidelog::{Next, Shard};
+use tidelog::hosting::{Next, Shard};
 
 /// Turns the shard until it has ended.
 ///

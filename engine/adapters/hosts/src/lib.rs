@@ -1,7 +1,7 @@
 //! Tidelog's shards as tasks of an async runtime, on the thread that also runs the program's requests.
 //!
 //! [`tidelog::Engine::hosted`] returns the shards of a node. Start each on its thread, and spawn the `run` of that
-//! thread's runtime as a local task. A task that is dropped before its end drops its [`tidelog::Shard`].
+//! thread's runtime as a local task. A task that is dropped before its end drops its [`tidelog::hosting::Shard`].
 //!
 //! **Stop the node and await the task before the executor ends.** An executor of glommio never drops a detached task that
 //! waits. Such a shard keeps the data directory locked until the process ends, and `Engine::close` would wait for ever.

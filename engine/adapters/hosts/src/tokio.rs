@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::os::fd::OwnedFd;
 use std::pin::pin;
 use std::task::Poll;
-use tidelog::{Next, Shard};
+use tidelog::hosting::{Next, Shard};
 use tokio::io::{Interest, unix::AsyncFd};
 
 /// Turns the shard until it has ended.
@@ -17,7 +17,7 @@ use tokio::io::{Interest, unix::AsyncFd};
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let temporary = tempfile::tempdir()?;
 /// # let dir = temporary.path();
-/// use tidelog::{Engine, config::Config, no_machines};
+/// use tidelog::{Engine, config::Config, embedded::no_machines};
 /// let (opening, mut shards) = Engine::hosted(Config::single(dir), no_machines())?;
 /// let shard = shards.remove(0).start()?; // on the thread that will turn it
 /// tokio_uring::start(async {

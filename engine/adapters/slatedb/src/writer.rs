@@ -15,7 +15,7 @@ use slatedb::wal::{
     WalError, WalEvent, WalFlushResult, WalObserver, WalStatus, WalStatusListener, WalWriter,
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tidelog_api::{Offsets, Pending, Writer};
+use tidelog_api::{Appended, Pending, Writer};
 use tokio::sync::{mpsc, watch};
 
 /// The bytes that a batch counts for beside its rows: about the size of its place in the queues.
@@ -44,7 +44,7 @@ enum Work {
 /// A batch that is not known to be durable.
 struct Sent {
     /// The outcome of the last piece. No send succeeds behind one that has failed.
-    outcome: Pending<Offsets>,
+    outcome: Pending<Appended>,
     id: u64,
     seq: u64,
     rows: usize,
@@ -191,7 +191,7 @@ impl Reporter {
                 Some(Work::Close(reason)) => break reason,
                 None => break WalError::Closed,
             };
-            match outcome.await {
+            match outcome.await.map(|done| done.offsets) {
                 Ok(offsets) if offsets.end.0 == id => self.publish(WalEvent::WalFlushed, |status| {
                     (status.last_flushed_wal_id, status.last_flushed_seq) = (id, Some(seq));
                     status.estimated_bytes -= bytes;

@@ -66,6 +66,10 @@ impl Backlog {
         self.packs.is_empty()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.packs.len()
+    }
+
     /// Adds a valid batch. A send with a condition travels alone, so that its refusal concerns no other send.
     pub(super) fn push(&mut self, batch: Batch, expected: Option<At>, entry_bytes: usize) {
         let (records, cost) = (batch.head().count, cost(batch.payload().len()));
@@ -82,6 +86,17 @@ impl Backlog {
             _ => {
                 let (framed, sends) = (Vec::new(), vec![records]);
                 self.packs.push_back(PackedSends { first: batch, framed, records, expected, sends, cost });
+            }
+        }
+    }
+
+    /// Packs the sends that were added one by one.
+    pub(super) fn pack(&mut self, entry_bytes: usize) {
+        for pack in std::mem::take(&mut self.packs) {
+            if pack.sends.len() == 1 {
+                self.push(pack.first, pack.expected, entry_bytes)
+            } else {
+                self.packs.push_back(pack)
             }
         }
     }

@@ -5,13 +5,18 @@
 //!
 //! After a failure the writer waits for the answers to all requests in flight, pauses, and sends the open entries
 //! again in their order. It judges a final refusal only when the entries before it are acknowledged.
+//!
+//! A state machine sets one result for an entry. So sends are packed only after an answer has shown that there is none. If
+//! there is one, a writer with a backlog changes to a session with a wider window instead.
 
 use super::backlog::{Backlog, PackedSends, cost};
 use super::options::{WriterMode, WriterOptions};
 use crate::Error;
 use std::collections::VecDeque;
 use std::time::Duration;
-use tidelog_protocol::{Batch, InvalidReason, Operation, Outcome, Reply, Request, RequestError, Write};
+use tidelog_protocol::{
+    Appended, Batch, InvalidReason, NoResult, Operation, Outcome, Reply, Request, RequestError, Write,
+};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{
     AppendOptions, At, Era, Fence, Monotonic, Offsets, PartitionId, Sequence, SessionId, SessionKey,
@@ -24,6 +29,8 @@ const BACK_OFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from
 const OPENING: u64 = 0;
 /// The tag of the request that closes the session.
 const CLOSING: u64 = u64::MAX;
+/// The most retries of an acknowledged entry for the sake of its result.
+const RESULT_TRIES_MAX: u32 = 16;
 
 /// The state machine of a writer. Its driver sends each request, and reports each answer exactly once.
 #[derive(Debug)]
@@ -40,11 +47,13 @@ pub struct WriterCore {
     open: VecDeque<InFlightEntry>,
     first: u64,
     backlog: Backlog,
+    /// Whether the partition has a state machine, by its last acknowledgement.
+    has_machine: Option<bool>,
     /// The cost of all sends without an outcome.
     buffered: usize,
     in_flight: usize,
     retry: RetryTimer,
-    outcomes: VecDeque<Result<Offsets, Error>>,
+    outcomes: VecDeque<Result<Appended, Error>>,
     failure: Option<Error>,
     /// Whether no send will follow.
     is_closing: bool,
@@ -56,6 +65,8 @@ struct InFlightEntry {
     state: EntryState,
     /// Whether a try has ended with an unknown outcome.
     in_doubt: bool,
+    /// The acknowledgement of an entry that is repeated only for its result, and the retries so far.
+    acknowledged: Option<(Appended, u32)>,
 }
 
 #[derive(Debug)]
@@ -65,7 +76,7 @@ enum EntryState {
     Sent {
         as_first: bool,
     },
-    Appended(Offsets, Era),
+    Appended(Appended),
     Refused(Error),
 }
 
@@ -99,6 +110,23 @@ impl RetryTimer {
 }
 
 impl InFlightEntry {
+    /// Turns an acknowledgement whose result may still be had into a reason for a retry. If the retries fail, it counts.
+    fn await_result(&mut self, answer: Result<Appended, Error>) -> Result<Appended, Error> {
+        let (first, tries) = self.acknowledged.take().unzip();
+        let (done, may_come) = match (answer, first) {
+            (Ok(done @ Appended { result: Err(NoResult::NotApplied | NoResult::NoRoom), .. }), _) => {
+                (done, true)
+            }
+            (Err(error), Some(first)) => (first, error.is_worth_a_retry()),
+            (answer, _) => return answer,
+        };
+        if !may_come || tries == Some(RESULT_TRIES_MAX) {
+            return Ok(done);
+        }
+        self.acknowledged = Some((done, tries.unwrap_or(0) + 1));
+        Err(Error::Unknown { why: "no leader has applied an acknowledged send".into() })
+    }
+
     fn may_be_in_log(&self) -> bool {
         self.in_doubt || matches!(self.state, EntryState::Sent { .. } | EntryState::Appended(..))
     }
@@ -134,6 +162,7 @@ impl WriterCore {
             open: VecDeque::new(),
             first: 1,
             backlog: Backlog::default(),
+            has_machine: None,
             buffered: 0,
             in_flight: 0,
             retry: RetryTimer::new(now),
@@ -191,7 +220,11 @@ impl WriterCore {
             self.retry.since = now;
         }
         self.buffered += cost(bytes);
-        self.backlog.push(batch, expected, self.options.entry_bytes);
+        self.backlog.push(
+            batch,
+            expected,
+            if self.has_machine == Some(false) { self.options.entry_bytes } else { 0 },
+        );
         Ok(())
     }
 
@@ -206,7 +239,7 @@ impl WriterCore {
     }
 
     /// Returns the outcome of the oldest send, once it is known.
-    pub fn next_outcome(&mut self) -> Option<Result<Offsets, Error>> {
+    pub fn next_outcome(&mut self) -> Option<Result<Appended, Error>> {
         self.outcomes.pop_front()
     }
 
@@ -230,6 +263,7 @@ impl WriterCore {
         }
         self.retry.at = None;
         let request = match self.session {
+            Some(session) if self.wants_wider_window() && self.open.is_empty() => self.widen_window(session),
             Some(session) => self.next_append(session)?,
             None if self.in_flight > 0 => return None,
             None => (OPENING, self.opening()),
@@ -251,12 +285,15 @@ impl WriterCore {
         let entry = &mut self.open[at];
         let EntryState::Sent { as_first } = entry.state else { panic!("a request is answered once") };
         let answer = answer.and_then(|reply| match reply {
-            Reply::Appended { offsets, position, .. } if offsets.len() == entry.pack.batch().len() as u64 => {
-                Ok(EntryState::Appended(offsets, position.generation.era()))
+            Reply::Appended { offsets, position, result }
+                if offsets.len() == entry.pack.batch().len() as u64 =>
+            {
+                Ok(Appended::new(offsets, position, result))
             }
             _ => Err(Error::mismatched()),
         });
-        entry.state = answer.unwrap_or_else(|error| {
+        let answer = entry.await_result(answer);
+        entry.state = answer.map(EntryState::Appended).unwrap_or_else(|error| {
             entry.in_doubt |= error.outcome() != Outcome::NotDone;
             // A gap before the first open entry means that the log has lost acknowledged entries.
             let has_overtaken =
@@ -272,6 +309,26 @@ impl WriterCore {
 
     fn has_work(&self) -> bool {
         self.failure.is_none() && !(self.is_open() && self.open.is_empty() && self.backlog.is_empty())
+    }
+
+    fn wants_wider_window(&self) -> bool {
+        self.has_machine == Some(true)
+            && self.options.entries_in_flight < self.options.sends_in_flight.min(self.backlog.len())
+    }
+
+    /// Leaves a session that has no open entry. That of a take-over stays open, so that a late copy of its request finds it.
+    fn widen_window(&mut self, session: SessionId) -> (u64, Request) {
+        let (partition, operation) = (self.partition, Operation::CloseSession { key: self.key, session });
+        self.options.entries_in_flight = self.options.sends_in_flight;
+        self.leave_session();
+        match self.options.mode {
+            WriterMode::Shared => (CLOSING, Request::Write(Write::Operate { partition, operation })),
+            WriterMode::TakeOver { .. } => (OPENING, self.opening()),
+        }
+    }
+
+    fn leave_session(&mut self) {
+        (self.session, self.first, self.key) = (None, 1, SessionKey(self.key.0.wrapping_add(1 << 64)));
     }
 
     /// Only the first opening takes over. A later session keeps the fence, so it cannot displace a successor.
@@ -324,9 +381,14 @@ impl WriterCore {
             |entry: &InFlightEntry| matches!(entry.state, EntryState::Waiting | EntryState::Refused(_));
         let at = match self.open.iter().position(is_due) {
             Some(at) => at,
-            None if self.open.len() < self.options.entries_in_flight => {
+            None if self.open.len() < self.options.entries_in_flight && !self.wants_wider_window() => {
                 let pack = self.backlog.freeze()?;
-                self.open.push_back(InFlightEntry { pack, state: EntryState::Waiting, in_doubt: false });
+                self.open.push_back(InFlightEntry {
+                    pack,
+                    state: EntryState::Waiting,
+                    in_doubt: false,
+                    acknowledged: None,
+                });
                 self.open.len() - 1
             }
             None => return None,
@@ -343,12 +405,7 @@ impl WriterCore {
 
     /// Reports the entries at the front that are acknowledged, and judges a refusal behind them.
     fn settle(&mut self, now: Monotonic) {
-        while let Some(&InFlightEntry { state: EntryState::Appended(offsets, era), .. }) = self.open.front()
-            && let Some(entry) = self.open.pop_front()
-        {
-            self.report(&entry.pack, Ok(offsets));
-            (self.end, self.era) = (Some(At::new(offsets.end, era)), Some(era));
-            self.first += 1;
+        while self.acknowledge_first() {
             self.retry = RetryTimer { at: self.retry.at, ..RetryTimer::new(now) };
         }
         let Some(InFlightEntry { state: EntryState::Refused(error), .. }) = self.open.front() else { return };
@@ -360,20 +417,34 @@ impl WriterCore {
             return self.fail(error);
         }
         // The session was idle, and has expired or was evicted. No open entry is in the log, so none can be doubled.
-        (self.session, self.first, self.key) = (None, 1, SessionKey(self.key.0.wrapping_add(1 << 64)));
+        self.leave_session();
         self.open.iter_mut().for_each(|entry| entry.state = EntryState::Waiting);
         self.retry.failed(error, now);
     }
 
+    /// Reports the first open entry, if it is appended.
+    fn acknowledge_first(&mut self) -> bool {
+        let first = self.open.pop_front_if(|first| matches!(first.state, EntryState::Appended(_)));
+        let Some(InFlightEntry { pack, state: EntryState::Appended(done), .. }) = first else { return false };
+        (self.end, self.era, self.first) = (Some(done.end()), done.end().era, self.first + 1);
+        let has_machine = done.result != Err(NoResult::NoStateMachine);
+        if self.has_machine.replace(has_machine).is_none() && !has_machine {
+            self.backlog.pack(self.options.entry_bytes);
+        }
+        self.report(&pack, Ok(done));
+        true
+    }
+
     /// Gives each send of a pack its share of the outcome.
-    fn report(&mut self, pack: &PackedSends, outcome: Result<Offsets, Error>) {
+    fn report(&mut self, pack: &PackedSends, mut outcome: Result<Appended, Error>) {
         self.buffered -= pack.cost;
-        let mut rest = outcome.map(|offsets| offsets.start);
         self.outcomes.extend(pack.sends.iter().map(|records| {
-            let next = rest.as_mut().map_err(|error| error.clone())?;
-            let offsets = Offsets::new(*next, *records);
-            *next = offsets.end;
-            Ok(offsets)
+            let rest = outcome.as_mut().map_err(|error| error.clone())?;
+            let offsets = Offsets::new(rest.offsets.start, *records);
+            rest.offsets.start = offsets.end;
+            let result =
+                if pack.sends.len() == 1 { rest.result.clone() } else { Err(NoResult::NoStateMachine) };
+            Ok(Appended::new(offsets, rest.position, result))
         }));
     }
 
@@ -395,6 +466,12 @@ impl WriterCore {
 
     /// Ends the writer, and gives every send its outcome.
     fn fail(&mut self, error: Error) {
+        for entry in &mut self.open {
+            if let Some((done, _)) = entry.acknowledged.take() {
+                entry.state = EntryState::Appended(done);
+            }
+        }
+        while self.acknowledge_first() {}
         let why = format!(
             "the writer has ended, and the batch may or may not be in the log: {error}. Read the log to tell"
         );

@@ -16,21 +16,23 @@ use crate::answer::{Answers, Responder, channel};
 use crate::clock::Timer;
 use crate::own_thread::assert_may_wait;
 use crate::partition::appended;
-use crate::{Completed, Error, Partition, Pending};
+use crate::writes::Completed;
+use crate::{Error, Partition, Pending, Token};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
-use tidelog_protocol::{Batch, Bounds, Reply};
-use tidelog_types::{At, Fence, Monotonic, Offset, Offsets, Position, SessionKey};
+use tidelog_protocol::{Appended, Batch, Bounds, Reply};
+use tidelog_types::{At, Fence, Monotonic, Offset, SessionKey};
 
 /// The writer of a partition, from [`Partition::take_over`] or [`Partition::writer`].
 ///
 /// - **Order.** The log always holds a prefix of what was sent, each batch once and whole.
 /// - **Retries.** The writer goes on through fail-overs and lost connections.
-/// - **Packing.** Sends that wait for their turn travel as one entry. No send waits for a timer.
+/// - **Packing.** Without a state machine, sends that wait for their turn travel as one entry. No send waits for a timer.
+/// - **Results.** With one, each send is an entry of its own, and gets [its result](Appended::result), also through a fail-over.
 /// - **End.** A final refusal, or its [time-out](WriterOptions::timeout), ends the writer. Only then can a send be
 ///   [unknown](Error::Unknown). No send succeeds behind one that failed. A writer never takes over again by
 ///   itself.
@@ -82,7 +84,7 @@ impl Writer {
     }
 
     /// Sends one record, or a [`Batch`]. The returned future waits for room in the writer's buffer. Its result is a
-    /// second future, for the offsets of the records once they are durable on a majority.
+    /// second future, which ends when the records are durable on a majority. It has their offsets and their result.
     ///
     /// A send that fails in the first future, or that is dropped there, is not sent. It does not end the writer.
     pub fn send(&mut self, batch: impl Into<Batch>) -> Sending<'_> {
@@ -98,7 +100,7 @@ impl Writer {
     ///
     /// # Errors
     /// [`Error::Full`] if there is no room. Also if the batch is empty or too large, or the writer has ended.
-    pub fn try_send(&mut self, batch: impl Into<Batch>) -> Result<Pending<Offsets>, Error> {
+    pub fn try_send(&mut self, batch: impl Into<Batch>) -> Result<Pending<Appended>, Error> {
         let batch = batch.into();
         self.driver.with(|state, now| state.send(batch, None, now))
     }
@@ -108,7 +110,7 @@ impl Writer {
         let (responder, answer) = channel();
         self.driver.with(|state, _| match state.core.failure() {
             Some(failure) => responder.fail(failure.clone()),
-            None if state.waiters.is_empty() => drop(responder.finish(Ok(reply(Offsets::default())))),
+            None if state.waiters.is_empty() => drop(responder.finish(Ok(done()))),
             None => state.waiters.push_back(WriterWaiter::Flush(responder)),
         });
         Pending::new(answer, |_| Ok(()))
@@ -132,7 +134,12 @@ impl Writer {
         self.end_at().offset
     }
 
-    /// [`Self::end`] with its era, for [`Partition::position`].
+    /// [`Self::end`] in the form that a program stores.
+    pub fn token(&self) -> Token {
+        self.partition().token(self.end_at())
+    }
+
+    /// [`Self::end`] with its era.
     pub fn end_at(&self) -> At {
         self.driver.with(|state, _| state.core.end()).unwrap_or_default()
     }
@@ -187,14 +194,14 @@ impl Sending<'_> {
     ///
     /// # Panics
     /// As [`Pending::wait`].
-    pub fn wait(mut self) -> Result<Pending<Offsets>, Error> {
+    pub fn wait(mut self) -> Result<Pending<Appended>, Error> {
         assert_may_wait("Sending::wait");
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self).poll(cx)).unwrap_or(Err(Error::Full))
     }
 }
 
 impl Future for Sending<'_> {
-    type Output = Result<Pending<Offsets>, Error>;
+    type Output = Result<Pending<Appended>, Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Sending { writer, batch, expected } = self.get_mut();
@@ -294,11 +301,11 @@ impl DriverState {
         batch: Batch,
         expected: Option<At>,
         now: Monotonic,
-    ) -> Result<Pending<Offsets>, Error> {
+    ) -> Result<Pending<Appended>, Error> {
         self.core.send(batch, expected, now)?;
         let (responder, answer) = channel();
         self.waiters.push_back(WriterWaiter::Send(responder));
-        Ok(Pending::new(answer, |reply| Ok(appended(reply)?.offsets)))
+        Ok(Pending::new(answer, appended))
     }
 
     /// Sends the requests that are due, and stores the outcomes. Returns the tasks to wake.
@@ -328,7 +335,7 @@ impl DriverState {
         let mut woken = Vec::new();
         if let Some(opening) = self.opening.take_if(|_| self.core.is_open() || self.core.failure().is_some())
         {
-            let outcome = self.core.failure().cloned().map_or(Ok(reply(Offsets::default())), Err);
+            let outcome = self.core.failure().cloned().map_or(Ok(done()), Err);
             woken.extend(opening.finish(outcome));
         }
         let mut failure = None;
@@ -341,17 +348,22 @@ impl DriverState {
             while let Some(WriterWaiter::Flush(flush)) =
                 self.waiters.pop_front_if(|next| matches!(next, WriterWaiter::Flush(_)))
             {
-                woken.extend(flush.finish(failure.clone().map_or(Ok(reply(Offsets::default())), Err)));
+                woken.extend(flush.finish(failure.clone().map_or(Ok(done()), Err)));
             }
             woken.extend(self.wants_room.take());
         }
         if let Some(closing) = self.closing.take_if(|_| !self.core.is_closing()) {
-            woken.extend(closing.finish(Ok(reply(Offsets::default()))));
+            woken.extend(closing.finish(Ok(done())));
         }
         woken
     }
 }
 
-fn reply(offsets: Offsets) -> Reply {
-    Reply::Appended { offsets, position: Position::ZERO, result: None }
+fn reply(Appended { offsets, position, result, .. }: Appended) -> Reply {
+    Reply::Appended { offsets, position, result }
+}
+
+/// The answer to a wait that has no value.
+fn done() -> Reply {
+    Reply::Bounds(Bounds::default())
 }

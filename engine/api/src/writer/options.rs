@@ -19,7 +19,7 @@ pub(super) enum WriterMode {
 /// ```
 /// use std::time::Duration;
 /// let epoch = 7; // from the database's own manifest
-/// let options = tidelog_api::WriterOptions::take_over_with(epoch).timeout(Duration::from_secs(60));
+/// let options = tidelog_api::writes::WriterOptions::take_over_with(epoch).timeout(Duration::from_secs(60));
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[must_use]
@@ -27,6 +27,8 @@ pub struct WriterOptions {
     pub(super) mode: WriterMode,
     pub(super) timeout: Duration,
     pub(super) entries_in_flight: usize,
+    /// The same for a partition with a state machine.
+    pub(super) sends_in_flight: usize,
     pub(super) buffer_bytes: usize,
     pub(super) entry_bytes: usize,
 }
@@ -38,6 +40,7 @@ impl WriterOptions {
             mode: WriterMode::Shared,
             timeout: Duration::from_secs(30),
             entries_in_flight: 8,
+            sends_in_flight: 256,
             buffer_bytes: 16 << 20,
             entry_bytes: 256 << 10,
         }
@@ -59,9 +62,10 @@ impl WriterOptions {
     }
 
     /// Sets the number of entries in flight, from 1 to 1,024. Records wait, and are packed, only while that many are.
-    /// The default is 8.
+    /// The default is 8, and 256 with a state machine.
     pub fn entries_in_flight(self, entries: usize) -> WriterOptions {
-        WriterOptions { entries_in_flight: entries.clamp(1, ENTRIES_LIMIT), ..self }
+        let entries = entries.clamp(1, ENTRIES_LIMIT);
+        WriterOptions { entries_in_flight: entries, sends_in_flight: entries, ..self }
     }
 
     /// Sets the bytes of unacknowledged records at which a send waits. The default is 16 MiB.

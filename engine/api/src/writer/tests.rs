@@ -72,7 +72,11 @@ impl Model {
         let known = self.sessions.get_mut(&once.session).ok_or(RequestError::SessionExpired)?;
         if let Some(&(first_crc, offsets)) = known.get(once.sequence.0 as usize - 1) {
             assert_eq!(crc, first_crc, "a retry is the same entry");
-            return Ok(Reply::Appended { offsets, position, result: None });
+            return Ok(Reply::Appended {
+                offsets,
+                position,
+                result: Err(tidelog_protocol::NoResult::NoStateMachine),
+            });
         }
         let expected = Sequence(known.len() as u64 + 1);
         match conditions.expected {
@@ -87,7 +91,11 @@ impl Model {
                 let offsets = Offsets::new(end, batch.head().count);
                 known.push((crc, offsets));
                 self.records.extend(batch.records().map(Bytes::copy_from_slice));
-                Ok(Reply::Appended { offsets, position, result: None })
+                Ok(Reply::Appended {
+                    offsets,
+                    position,
+                    result: Err(tidelog_protocol::NoResult::NoStateMachine),
+                })
             }
         }
     }
@@ -143,7 +151,9 @@ impl World {
             self.appends += usize::from(matches!(request, Request::Write(Write::Append { .. })));
             self.requests.push((Some(tag), request));
         }
-        self.outcomes.extend(std::iter::from_fn(|| self.writer.next_outcome()));
+        self.outcomes.extend(
+            std::iter::from_fn(|| self.writer.next_outcome()).map(|outcome| outcome.map(|done| done.offsets)),
+        );
     }
 
     fn arrive(&mut self, at: usize) {

@@ -4,7 +4,7 @@ use super::header::{STATUS_BYTES_MAX, TEXT_BYTES_MAX};
 use super::reader::{Reader, cut, text};
 use super::reason::WireReason;
 use super::{FrameHeader, WireError, routes};
-use crate::{Bounds, NodeStatus, Records, Reply, RequestError, Response, SessionScope};
+use crate::{Bounds, NoResult, NodeStatus, Records, Reply, RequestError, Response, SessionScope};
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::limits::RESULT_BYTES_MAX;
@@ -38,7 +38,7 @@ pub fn encode_answer(out: &mut Vec<u8>, number: u64, response: &Response) {
     let micros = |d: &Duration| u64::try_from(d.as_micros()).unwrap_or(u64::MAX);
     let (code, a, b, extra): (u8, u64, u64, &[u8]) = match response {
         Ok(Reply::Appended { offsets, position, result }) => {
-            return encode_appended(out, number, *offsets, *position, result.as_deref());
+            return encode_appended(out, number, *offsets, *position, result.as_deref().map_err(|why| *why));
         }
         Ok(Reply::Bounds(bounds)) => {
             table = to_bytes(bounds);
@@ -135,11 +135,19 @@ pub fn encode_appended(
     number: u64,
     offsets: Offsets,
     entry: Position,
-    result: Option<&[u8]>,
+    result: Result<&[u8], NoResult>,
 ) {
+    let reason;
+    let (code, result) = match result {
+        Err(NoResult::NoStateMachine) => (1, None),
+        Err(why) => {
+            reason = [why as u8];
+            (1, Some(&reason[..]))
+        }
+        Ok(result) => (4, Some(result)),
+    };
     let len = result.map_or(0, <[u8]>::len);
     assert!(len <= RESULT_BYTES_MAX, "a result of {len} bytes is over the limit");
-    let code = if result.is_some() { 4 } else { 1 };
     let sizes = code | (offsets.len() & 0xff_ffff) << 8 | ((OFFSET_BYTES + len) as u64) << 32;
     let numbers = [number, sizes, entry.index.0, entry.generation.0, offsets.start.0];
     out.extend_from_slice(numbers.map(u64::to_le_bytes).as_flattened());
@@ -176,7 +184,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
     let extra = r.bytes(extra_len)?;
     r.zeros(extra_len.next_multiple_of(8) - extra_len, "padding of an answer")?;
     let (words, extra_max) = match code {
-        1 => (2, OFFSET_BYTES),
+        1 => (2, OFFSET_BYTES + 1),
         4 => (2, OFFSET_BYTES + RESULT_BYTES_MAX),
         17 | 24 | 27 | 30 | 31 | 42 | 46 => (2, 0),
         33 => (2, TEXT_BYTES_MAX as usize),
@@ -200,11 +208,13 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         1 | 4 => {
             let (first, result) = extra.split_first_chunk().ok_or(WireError::Short)?;
             let offsets = Offsets::new(Offset(u64::from_le_bytes(*first)), count);
-            Ok(Reply::Appended {
-                offsets,
-                position,
-                result: (code == 4).then(|| Bytes::copy_from_slice(result)),
-            })
+            let result = match result {
+                _ if code == 4 => Ok(Bytes::copy_from_slice(result)),
+                [] => Err(NoResult::NoStateMachine),
+                [why @ 1..=4] => Err(NoResult::ALL[usize::from(*why)]),
+                _ => return Err(WireError::Field("reason for a missing result")),
+            };
+            Ok(Reply::Appended { offsets, position, result })
         }
         64 => Ok(Reply::Bounds(from_bytes(extra)?)),
         65 => Ok(Reply::TakenOver(from_bytes(extra)?)),

@@ -210,11 +210,18 @@ prop_compose! {
 }
 
 fn small_response() -> impl Strategy<Value = Response> {
+    use tidelog_protocol::NoResult::*;
     prop_oneof![
         (position(), any::<u64>(), 1..=1u32 << 16, any::<Option<Vec<u8>>>()).prop_map(
             |(position, first, count, result)| {
                 let offsets = Offsets::new(Offset(first / 2), count);
-                Ok(Reply::Appended { offsets, position, result: result.map(Bytes::from) })
+                Ok(Reply::Appended {
+                    offsets,
+                    position,
+                    result: result
+                        .map(Bytes::from)
+                        .ok_or([NoStateMachine, TooLarge, NotApplied, NoRoom, Forgotten][first as usize % 5]),
+                })
             }
         ),
         bounds().prop_map(|bounds| Ok(Reply::Bounds(bounds))),
@@ -439,7 +446,7 @@ fn the_documented_answer_with_a_result() {
     let reply = Reply::Appended {
         offsets: Offsets::new(Offset(38), 1),
         position,
-        result: Some(Bytes::from_static(b"old")),
+        result: Ok(Bytes::from_static(b"old")),
     };
     let decoded: Vec<_> = wire::answers(meta).map(Result::unwrap).collect();
     assert_eq!((decoded.len(), decoded[0].number, &decoded[0].response), (1, 7, &Ok(reply)));
@@ -448,7 +455,13 @@ fn the_documented_answer_with_a_result() {
 #[test]
 fn results_up_to_the_limit_are_carried_and_an_empty_one_is_not_none() {
     let position = Position::new(Index(1), Generation(1));
-    let appended = |result| Ok(Reply::Appended { offsets: Offsets::new(Offset(38), 1), position, result });
+    let appended = |result: Option<Bytes>| {
+        Ok(Reply::Appended {
+            offsets: Offsets::new(Offset(38), 1),
+            position,
+            result: result.ok_or(tidelog_protocol::NoResult::NoStateMachine),
+        })
+    };
     let encoded = |result: Option<Bytes>| {
         let mut out = Vec::new();
         wire::encode_answer(&mut out, 7, &appended(result));

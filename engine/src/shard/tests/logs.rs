@@ -143,7 +143,13 @@ fn the_log_of_the_bootstrap_does_not_begin_again_once_it_is_deleted() {
     let mut io = world.node(1);
     let (_inbox, commands) = crate::mailbox::inbox::inbox(1, io.waker(), Default::default());
     let transport = Box::new(crate::model::transport::NoTransport);
-    let node = crate::node::Node::open(&mut io, options(keep()), transport, commands, crate::no_machines());
+    let node = crate::node::Node::open(
+        &mut io,
+        options(keep()),
+        transport,
+        commands,
+        crate::embedded::no_machines(),
+    );
     assert!(node.unwrap().shard().replica(P).is_none(), "before the core has told anything");
     world.crash(1);
     assert_gone(&mut open(&world), P);

@@ -42,11 +42,11 @@ fn an_entry_that_was_committed_when_the_log_failed_is_acknowledged_without_a_res
                     let own = (number as u64).to_le_bytes();
                     let expected = (number <= applied).then_some(&own[..]);
                     assert_eq!(
-                        result.as_deref(),
+                        result.as_deref().ok(),
                         expected,
                         "seed {seed}: entry {number} of {applied} applied"
                     );
-                    between += usize::from(result.is_none());
+                    between += usize::from(result.is_err());
                     acked.push(position.index.0);
                 }
                 other => assert_eq!(other, Err(RequestError::Unknown), "seed {seed}: entry {number}"),

@@ -5,10 +5,10 @@
 
 use super::{Admin, Nodes, names, numbers};
 use crate::consistent_core::refused;
-use crate::{
-    Client, ClientRequest, Error, NodeId, NodeProgress, NodeStatus, PartitionId, Pending, Reply,
-    RequestError, Target,
-};
+use crate::placement::NodeProgress;
+use crate::reads::Target;
+use crate::status::NodeStatus;
+use crate::{Client, ClientRequest, Error, NodeId, PartitionId, Pending, Reply, RequestError};
 use core::pin::Pin;
 use core::task::Poll;
 use core::time::Duration;

@@ -5,7 +5,8 @@
 //! taken from the partition map, where that is newer than every log. This module does no I/O.
 
 use super::{Nodes, Recovery, RecoveryError, Survey, names, numbers};
-use crate::{NodeStatus, PartitionStatus, PartitionView};
+use crate::placement::PartitionView;
+use crate::status::{NodeStatus, PartitionStatus};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog_metadata::{PartitionLifecycle, key_hash};

@@ -12,7 +12,8 @@
 
 use super::plan::{end, has, keeps, replicas_of};
 use super::{Nodes, PartitionPlan, Prospect, RecoveryError, numbers};
-use crate::{ClientRequest, NodeStatus, PartitionStatus};
+use crate::ClientRequest;
+use crate::status::{NodeStatus, PartitionStatus};
 use std::collections::BTreeMap;
 use tidelog_types::limits::{LEARNERS_MAX, VOTERS_MAX};
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position, is_before_recovery};

@@ -4,7 +4,8 @@
 //! sign of a node that was not asked blocks a recovery.
 
 use super::{Nodes, RecoveryError};
-use crate::{NodeStatus, PartitionView};
+use crate::placement::PartitionView;
+use crate::status::NodeStatus;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_metadata::PartitionLifecycle;
 use tidelog_types::{NodeId, PartitionId};

@@ -148,7 +148,7 @@ impl ClientCore {
             let result = entry.as_ref().map_err(Error::clone).map(|&(first, position)| Reply::Appended {
                 offsets: Offsets::new(Offset(first.0 + place), 1),
                 position,
-                result: None,
+                result: Err(tidelog_protocol::NoResult::NoStateMachine),
             });
             self.done.push(FinishedRequest { tag: append.tag, result });
         }

@@ -8,8 +8,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
-use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine, Stored};
-use tidelog::{Engine, Level, NodeId, Partition, PartitionId, config::Config};
+use tidelog_net::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine, Stored};
+use tidelog_net::{Engine, Level, NodeId, Partition, PartitionId, config::Config};
 use tidelog_net::client::{Admin, Client, ClientOptions};
 
 const P: PartitionId = PartitionId(0);
@@ -66,10 +66,10 @@ impl Cluster {
         let builder = builder.set("retention.follower_bytes", "0B").set("replication.balance_after", "0s");
         let mut config = builder.set("cluster.partitions", 2).set("node.shards", 1).build().unwrap();
         config.joins = joins;
-        let machine = move |name: &tidelog::PartitionName| {
+        let machine = move |name: &tidelog_net::embedded::PartitionName| {
             (name.id == P).then(|| Delayed(Database::new(&dir.join("state"))))
         };
-        tidelog_net::open_with(config, tidelog::machines(machine)).unwrap()
+        tidelog_net::open_with(config, tidelog_net::machines(machine)).unwrap()
     }
 
     /// The handle of a partition on node 1, which then leads it.

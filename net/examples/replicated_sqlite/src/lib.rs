@@ -6,8 +6,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, atomic::AtomicBool, atomic::Ordering::Relaxed};
 use std::time::Duration;
-use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
-use tidelog::state_machine::{files, unpack};
+use tidelog_net::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
+use tidelog_net::state_machine::{files, unpack};
 
 /// A commit needs no sync, because the log has its entries until the next flush.
 const SET_UP: &str = "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA foreign_keys = OFF;

@@ -4,20 +4,24 @@ use replicated_sqlite::Database;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
-use tidelog::{Level, NodeId, Outcome, Partition, PartitionId, config::Config};
-use tidelog_net::client::{Admin, Client, ClientOptions};
+use tidelog_net::{Client, ClientOptions, Cluster, Config, Level, NodeId, Outcome, client::Admin};
 
+/// The database follows the first partition of this log. The cluster may have other logs.
+const LOG: &str = "default";
 const USAGE: &str = "usage: replicated_sqlite new|start|replace DIR NODE [BASE_PORT]";
 
 /// Answers each line, which is a statement, with one line. Any node takes reads and writes.
-fn serve(mut socket: &TcpStream, log: &Partition) -> std::io::Result<()> {
-    let (mut lines, mut sql) = (BufReader::new(socket), String::new());
+fn serve(mut socket: &TcpStream, cluster: &Cluster) -> std::io::Result<()> {
+    let (mut lines, mut sql, mut opened) = (BufReader::new(socket), String::new(), None);
     while lines.by_ref().take(1 << 20).read_line(&mut sql)? > 0 && sql.ends_with('\n') {
         let sql = std::mem::take(&mut sql);
-        let answer = match sql.trim_start().get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select")) {
+        // A restore replaces the log by one with other ids. So it is opened by its name, and again after an error.
+let log = opened.take().map_or_else(|| Ok(cluster.open_log(LOG).wait()?.partition(0)), Ok);
+let is_query = sql.trim_start().get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select"));
+let answer = log.clone().and_then(|log| match is_query {
             true => log.query(sql, Level::Linearizable).wait(),
-            false => log.append(sql).wait().map(|done| done.result.unwrap_or("DONE".into())),
-        };
+            false => log.append(sql).wait().map(|done| done.result.unwrap_or("DONE".into())), });
+opened = log.ok().filter(|_| answer.is_ok());
         let answer = match answer {
             Ok(answer) => String::from_utf8_lossy(&answer).into_owned(),
             Err(error) if error.outcome() == Outcome::Unknown => format!("UNKNOWN {error}"),
@@ -42,10 +46,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let builder = builder.set("retention.bytes", "1MiB");
     let mut config = builder.set("cluster.partitions", 1).set("node.shards", 1).build()?;
     config.joins = mode == "replace";
-    let machines = tidelog::machines(move |_| Some(Database::new(&dir.join("state"))));
+    // The id is never used twice, so the state of a deleted log is not taken for that of its successor.
+let machines = tidelog_net::machines(move |name| (name.log.as_str() == LOG && name.number == 0).then(|| Database::new(&dir.join(format!("state/{}", name.id)))));
     let engine = tidelog_net::open_with(config, machines)?;
 
-    let (listener, log) = (TcpListener::bind(address(10 + id))?, engine.partition_by_id(PartitionId(0)));
+    let (listener, cluster) = (TcpListener::bind(address(10 + id))?, engine.cluster());
     std::thread::spawn(move || {
         if mode == "replace" {
             let others = ClientOptions::new((1..=3).filter(|node| *node != id).map(address).collect());
@@ -56,8 +61,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             }
         }
         println!("node {id} takes SQL at {}", address(10 + id));
-        for (socket, log) in listener.incoming().flatten().zip(std::iter::repeat(log)) {
-            std::thread::spawn(move || serve(&socket, &log));
+        for (socket, cluster) in listener.incoming().flatten().zip(std::iter::repeat(cluster)) {
+            std::thread::spawn(move || serve(&socket, &cluster));
         }
     });
     Ok(engine.join()?)

@@ -107,7 +107,7 @@ fn every_result_and_every_read_is_right_through_a_hundred_kills() {
     (0..3).for_each(|node| assert!(ask(base, node, "SELECT 1").1));
     drop(nodes);
     let sums = [1, 2, 3].map(|node| {
-        let db = rusqlite::Connection::open(dir.path().join(format!("{node}/state/db"))).unwrap();
+        let db = rusqlite::Connection::open(dir.path().join(format!("{node}/state/0/db"))).unwrap();
         let sql = "SELECT sum(count), group_concat(count || padding) FROM counters";
         db.query_row(sql, [], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, String>(1)?))).unwrap()
     });

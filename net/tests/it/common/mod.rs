@@ -656,7 +656,11 @@ impl Node {
 /// The answer for one record at this offset, in a log without other entries.
 pub(crate) fn appended(offset: u64) -> Reply {
     let position = Position::new(Index(offset + 1), Generation(1));
-    Reply::Appended { offsets: Offsets::new(Offset(offset), 1), position, result: None }
+    Reply::Appended {
+        offsets: Offsets::new(Offset(offset), 1),
+        position,
+        result: Err(tidelog_protocol::NoResult::NoStateMachine),
+    }
 }
 
 /// Whether received records that the WAL may borrow begin on a page.

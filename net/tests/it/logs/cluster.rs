@@ -96,7 +96,7 @@ impl Cluster {
         self.nodes.running.keys().copied()
     }
 
-    pub(crate) fn status(&self, node: u64) -> tidelog::NodeStatus {
+    pub(crate) fn status(&self, node: u64) -> tidelog::status::NodeStatus {
         self.node(node).status()
     }
 
@@ -185,7 +185,7 @@ impl Cluster {
     pub(crate) fn order_all(&mut self, commands: &[Command]) -> Vec<Result<LogInfo, LogRefusal>> {
         let results = self.ask_all(commands.iter().map(ClientRequest::command));
         let outcome = |(result, command): (_, &Command)| match result {
-            Ok(Reply::Appended { result: Some(result), .. }) => match Outcome::decode(&result) {
+            Ok(Reply::Appended { result: Ok(result), .. }) => match Outcome::decode(&result) {
                 Some(Outcome::Log(log)) => Ok(log.info),
                 Some(Outcome::LogRefused(refusal)) => Err(refusal),
                 other => panic!("{other:?}"),

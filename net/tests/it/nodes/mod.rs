@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
 use tidelog::{Engine, LocalReplica};
-use tidelog_client::{Client, ClientOptions, Partition, Target};
+use tidelog_client::reads::Target;
+use tidelog_client::{Client, ClientOptions, Partition};
 use tidelog_types::{Address, NodeId, PartitionId};
 
 pub(crate) const P: PartitionId = PartitionId(0);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::common::{MS, PORT, SECOND};
-use tidelog_net::Target;
+use tidelog_net::reads::Target;
 
 impl Cluster {
     fn peers_of(&self, id: u64) -> Vec<u64> {

@@ -4,7 +4,7 @@ use super::*;
 use crate::common::SECOND;
 use Right::*;
 use tidelog_metadata::{EVERY_CLIENT, LogSpec, Quota};
-use tidelog_net::Target;
+use tidelog_net::reads::Target;
 use tidelog_protocol::Level;
 use tidelog_types::{LogId, SessionKey};
 

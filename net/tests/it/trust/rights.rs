@@ -4,7 +4,7 @@ use super::*;
 use crate::common::{PORT, SECOND};
 use Right::*;
 use tidelog_metadata::{LogSpec, Query};
-use tidelog_net::Target;
+use tidelog_net::reads::Target;
 use tidelog_protocol::{Export, Level, Operation, Read, Request, Write};
 use tidelog_types::*;
 
@@ -46,7 +46,7 @@ pub(super) fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)
             &[OwnLogs],
             vec![
                 R::new(Request::append(P, fenced, "x".into())),
-                operate(P, Operation::Trim { before: at, by: tidelog::Authority::Force }),
+                operate(P, Operation::Trim { before: at, by: tidelog::writes::Authority::Force }),
                 operate(
                     P,
                     Operation::SetCursor {
@@ -58,7 +58,7 @@ pub(super) fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)
                 ),
                 operate(P, Operation::DeleteCursor { name: cursor, by: Default::default() }),
                 operate(P, Operation::TakeOver { key: SessionKey(2), token: None, window: 0 }),
-                operate(P, Operation::Seal { by: tidelog::Authority::Force }),
+                operate(P, Operation::Seal { by: tidelog::writes::Authority::Force }),
                 command(Command::create_log(LogId(7), "def", LogSpec::default())),
                 command(Command::alter_log(log, None, LogSpec { partitions: 2, ..LogSpec::default() })),
                 command(Command::SealLog { log }),
@@ -125,11 +125,11 @@ pub(super) fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)
                         name: CursorName::pack(&held),
                         at,
                         expiry: None.into(),
-                        by: tidelog::Authority::Force,
+                        by: tidelog::writes::Authority::Force,
                     },
                 ),
-                operate(P, Operation::DeleteCursor { name: held, by: tidelog::Authority::Force }),
-                operate(P, Operation::Trim { before: at, by: tidelog::Authority::Admin }),
+                operate(P, Operation::DeleteCursor { name: held, by: tidelog::writes::Authority::Force }),
+                operate(P, Operation::Trim { before: at, by: tidelog::writes::Authority::Admin }),
                 command(Command::BackedUp { began_ms: 1 }),
                 command(Command::RestoreKey { key: "def".into(), value: vec![], owner: PrincipalId(1) }),
                 command(Command::RestoreOwner { log, owner: PrincipalId(1) }),

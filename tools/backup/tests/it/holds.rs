@@ -2,9 +2,11 @@
 
 use crate::rig::*;
 use futures_util::FutureExt;
-use tidelog::{Authority, NodeId};
+use tidelog::NodeId;
+use tidelog::writes::Authority;
 use tidelog_backup::{BackupKind, BackupOptions, RestoreOptions};
-use tidelog_client::{LogOptions, Offset, Target};
+use tidelog_client::reads::Target;
+use tidelog_client::{LogOptions, Offset};
 use tidelog_types::CursorName;
 
 #[test]

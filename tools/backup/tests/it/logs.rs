@@ -4,10 +4,10 @@ use crate::rig::{
     Destination, SECOND, append, cluster, content, create, fails_with, no_machines, only, open,
 };
 use tidelog_backup::RestoreOptions;
-use tidelog_client::{
-    AppendOptions, At, Era, Fence, Level, LogChange, LogOptions, Offset, PartitionId, RequestError,
-    ResourceId,
-};
+use tidelog_client::logs::LogChange;
+use tidelog_client::positions::{At, Era};
+use tidelog_client::writes::{AppendOptions, ResourceId};
+use tidelog_client::{Fence, Level, LogOptions, Offset, PartitionId, RequestError};
 use tidelog_metadata::Command;
 use tidelog_types::Suspended;
 

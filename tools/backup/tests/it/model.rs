@@ -34,8 +34,11 @@ impl Model {
             }
             (Some((name, kept)), 1..4) => {
                 let (log, start) = (open(old, name), kept.end.min(kept.start + random.below(8)));
-                let by =
-                    if random.below(2) == 0 { tidelog::Authority::Admin } else { tidelog::Authority::None };
+                let by = if random.below(2) == 0 {
+                    tidelog::writes::Authority::Admin
+                } else {
+                    tidelog::writes::Authority::None
+                };
                 match old.run(log.trim_with(by, Offset(start))) {
                     Ok(_) => kept.start = start,
                     Err(error) => assert!(error.to_string().contains("tidelog-backup-"), "{error}"),

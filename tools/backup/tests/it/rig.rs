@@ -8,12 +8,14 @@ use std::cell::Cell;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog::{Batch, MachineFactory, NodeId};
+use tidelog::embedded::MachineFactory;
+use tidelog::{Batch, NodeId};
 use tidelog_backup::{
     BackupOptions, BackupOutcome, Error, ListedBackup, Progress, PruneOptions, PruneOutcome, RestoreOptions,
     RestoreOutcome, Store,
 };
-use tidelog_client::{LogOptions, Partition, ReplicatedMs};
+use tidelog_client::reads::ReplicatedMs;
+use tidelog_client::{LogOptions, Partition};
 use tidelog_testing::TestCluster;
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);

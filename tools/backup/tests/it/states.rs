@@ -7,10 +7,12 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 use std::sync::{Arc, Mutex};
+use tidelog::embedded::MachineFactory;
 use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, Stored};
-use tidelog::{MachineFactory, NodeId, PartitionId, StateMachine};
+use tidelog::{NodeId, PartitionId, StateMachine};
 use tidelog_backup::RestoreOptions;
-use tidelog_client::{Level, LogOptions, Offset, Partition, Target};
+use tidelog_client::reads::Target;
+use tidelog_client::{Level, LogOptions, Offset, Partition};
 use tidelog_testing::TestCluster;
 use tidelog_types::{Import, checksum};
 
@@ -209,7 +211,8 @@ fn a_restored_state_does_not_count_towards_the_retention() {
     old.run(log.trim(Offset(3))).unwrap();
     destination.back_up(&mut old);
     destination.restore(&mut new, only("sums", "sums")).unwrap();
-    new.run(new.client().cluster().alter_log("sums", tidelog::LogChange::new().resume_retention())).unwrap();
+    new.run(new.client().cluster().alter_log("sums", tidelog::logs::LogChange::new().resume_retention()))
+        .unwrap();
     let restored = open(&mut new, "sums");
     append(&mut new, &restored, 1, 10);
     new.run_for(5 * SECOND);

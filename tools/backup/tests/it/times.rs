@@ -2,7 +2,8 @@
 
 use crate::rig::*;
 use tidelog_backup::RestoreOptions;
-use tidelog_client::{LogOptions, Offset, ReplicatedMs};
+use tidelog_client::reads::ReplicatedMs;
+use tidelog_client::{LogOptions, Offset};
 
 #[test]
 fn a_time_before_a_trim_gets_the_start_and_the_keys_of_the_backup_before_it() {

@@ -210,7 +210,7 @@ impl HistoryChecker {
         })?;
         self.raise(*partition, index, generation, entry_end);
         let expected = self.result(*partition, index, commits);
-        match (&done.result, expected) {
+        match (done.result.as_ref().ok(), expected) {
             (Some(told), expected) => {
                 self.outcomes.results += 1;
                 ensure(27, expected.as_deref() == Some(told), || {

@@ -6,7 +6,8 @@ use crate::key_history::{self, Call, KeyOutcome, Value};
 use tidelog::internal::request::Reply;
 use tidelog_metadata::{Answer, Command, Outcome, Query};
 use tidelog_net::client::Outcome as Effect;
-use tidelog_net::{ClientRequest, Error, Target};
+use tidelog_net::reads::Target;
+use tidelog_net::{ClientRequest, Error};
 use tidelog_types::{NodeId, PartitionId};
 
 /// An operation on a key that has no answer yet.
@@ -69,7 +70,7 @@ pub(super) fn answered(asked: AskedKey, result: Result<Reply, Error>, checkers: 
 /// Interprets the answer to a key operation. Returns `None` if it is of another kind.
 fn told(result: &Result<Reply, Error>, deletes: bool) -> Option<KeyOutcome> {
     let result = match result {
-        Ok(Reply::Appended { result, .. }) => result.as_ref().map(|result| Outcome::decode(result)),
+        Ok(Reply::Appended { result, .. }) => result.as_ref().ok().map(|result| Outcome::decode(result)),
         Ok(Reply::Answer { answer }) => {
             let Answer::Keys { keys, .. } = Answer::decode(answer)? else { return None };
             return match keys.first() {

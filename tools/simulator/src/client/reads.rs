@@ -4,7 +4,8 @@ use super::{Client, SentRequest};
 use crate::checkers::{AwaitedRead, Checkers};
 use std::time::Duration;
 use tidelog::internal::request::{Level, ReadToken, Start};
-use tidelog_net::{ClientRequest, Target};
+use tidelog_net::ClientRequest;
+use tidelog_net::reads::Target;
 use tidelog_types::{Generation, Index, NodeId, Offset, PartitionId, Position, ReplicatedMs};
 
 /// The longest staleness that a read allows.

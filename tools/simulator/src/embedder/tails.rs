@@ -4,7 +4,8 @@ use crate::checkers::{Checkers, Verdict};
 use crate::following::{TailChecker, draw_start};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use tidelog::{Partition, Tail};
+use tidelog::Partition;
+use tidelog::reads::Tail;
 use tidelog_sim::Random;
 use tidelog_types::Monotonic;
 

@@ -6,7 +6,8 @@ use crate::platter::kind;
 use std::time::Duration;
 use tidelog_metadata::Command;
 use tidelog_net::ClientRequest;
-use tidelog_net::client::{Error, Log, LogChange, LogOptions, Partition, RequestError};
+use tidelog_net::client::logs::LogChange;
+use tidelog_net::client::{Error, Log, LogOptions, Partition, RequestError};
 use tidelog_types::{Authority, CursorName, Fence, NodeId, Offset, PartitionId};
 
 /// The most partitions of a log.

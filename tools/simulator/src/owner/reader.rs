@@ -5,8 +5,9 @@ use crate::checkers::AwaitedRead;
 use crate::following::{TailChecker, draw_start};
 use std::cell::RefCell;
 use std::rc::Rc;
-use tidelog_net::Target;
-use tidelog_net::client::{Level, Partition, RequestError, TailError, TailEvent};
+use tidelog_net::client::reads::{TailError, TailEvent};
+use tidelog_net::client::{Level, Partition, RequestError};
+use tidelog_net::reads::Target;
 use tidelog_types::{NodeId, PartitionId};
 
 /// The range of the life of a tail, in milliseconds.

@@ -6,8 +6,9 @@ use crate::payload::WRITERS_FROM;
 use crate::platter::kind;
 use std::collections::VecDeque;
 use std::time::Duration;
-use tidelog_net::client::{Error, Partition, Pending, RequestError, Writer, WriterOptions};
-use tidelog_types::Offsets;
+use tidelog::Appended;
+use tidelog_net::client::writes::WriterOptions;
+use tidelog_net::client::{Error, Partition, Pending, RequestError, Writer};
 
 /// The range of the number of batches that one writer sends.
 const SENDS: (u64, u64) = (5, 60);
@@ -103,11 +104,11 @@ pub(super) async fn write(desk: &OwnerState) {
 }
 
 /// Awaits and checks the outcomes of a writer's batches. After the first failure, all later batches must fail too.
-async fn judge(desk: &OwnerState, open: &mut VecDeque<(AwaitedAppend, Pending<Offsets>)>) {
+async fn judge(desk: &OwnerState, open: &mut VecDeque<(AwaitedAppend, Pending<Appended>)>) {
     let mut has_failed = false;
     while let Some((append, outcome)) = open.pop_front() {
         match outcome.await {
-            Ok(offsets) => {
+            Ok(Appended { offsets, .. }) => {
                 desk.check(move |checkers| {
                     ensure(44, !has_failed, || {
                         format!("{append:?} succeeded after an earlier batch had failed")

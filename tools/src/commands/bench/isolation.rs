@@ -21,7 +21,8 @@ use tidelog_bench::latency::Latencies;
 use tidelog_bench::{Progress, clock};
 use tidelog_launcher::{LocalCluster, Shape};
 use tidelog_metadata::{AccountChange, Grant, Right};
-use tidelog_net::{Client, ClientOptions, Target};
+use tidelog_net::reads::Target;
+use tidelog_net::{Client, ClientOptions};
 use tidelog_tls::Credentials;
 use tidelog_types::{NodeId, PartitionId, Principal};
 

@@ -10,8 +10,8 @@ use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
-use tidelog::Address;
 use tidelog::config::{Config, ConfigError, Origin, keys};
+use tidelog::reads::Address;
 use tidelog_io::Storage;
 
 pub(super) const EXAMPLES: &str = "Examples:

@@ -5,11 +5,14 @@ use crate::commands::read::{ReadParameters, read_all};
 use crate::failure::Failure;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog::{Level, Log, NodeStatus, PartitionStatus, Record, Start};
+use tidelog::reads::Start;
+use tidelog::status::{NodeStatus, PartitionStatus};
+use tidelog::{Level, Log, Record};
 use tidelog_bench::clock;
 use tidelog_io::{BackEnd, IoOptions, open_back_end};
 use tidelog_launcher::LocalCluster;
-use tidelog_net::{Client, Target};
+use tidelog_net::Client;
+use tidelog_net::reads::Target;
 use tidelog_types::{Index, NodeId, PartitionId, RecordKind, ShardId};
 use tidelog_wal::inspect::{self, Item};
 

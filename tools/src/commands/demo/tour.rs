@@ -15,11 +15,12 @@ use crate::own_nodes::free_addresses;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tidelog::{Partition, Start, TailEvent};
+use tidelog::Partition;
+use tidelog::reads::{Start, TailEvent};
 use tidelog_io::wait_on_this_thread;
 use tidelog_launcher::LocalCluster;
 use tidelog_net::Client;
-use tidelog_net::client::PartitionView;
+use tidelog_net::client::placement::PartitionView;
 use tidelog_types::NodeId;
 
 /// The number of pauses under load before, between and after the steps. They share `--seconds`.

@@ -5,8 +5,9 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
-use tidelog::{Batch, Error, Log, Pending, Writer, WriterOptions};
-use tidelog_types::{Offset, Offsets};
+use tidelog::writes::WriterOptions;
+use tidelog::{Appended, Batch, Error, Log, Pending, Writer};
+use tidelog_types::Offset;
 
 /// The time for one record, retries included. A fail-over fits in easily.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,7 +20,7 @@ pub(super) type RecordOutcome = (u64, Result<Offset, Error>);
 /// A writer, and its records in flight in the order of their sending.
 struct Lane {
     writer: Writer,
-    sent: VecDeque<(u64, Pending<Offsets>)>,
+    sent: VecDeque<(u64, Pending<Appended>)>,
 }
 
 /// The writers of a log, by the number of their partition.
@@ -61,7 +62,7 @@ impl Writers {
                 while let Some((number, pending)) = sent.front_mut()
                     && let Poll::Ready(outcome) = Pin::new(pending).poll(cx)
                 {
-                    ended.push((*number, outcome.map(|offsets| offsets.start)));
+                    ended.push((*number, outcome.map(|done| done.offsets.start)));
                     sent.pop_front();
                 }
             }

@@ -12,7 +12,7 @@ use std::io::IsTerminal;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
-use tidelog_net::client::Lease;
+use tidelog_net::client::coordination::Lease;
 
 pub(super) const EXAMPLES: &str = "Examples:
   tidelog lease run nightly --wait --cluster 127.0.0.1:7101 -- date

@@ -15,9 +15,10 @@ use std::time::Duration;
 use tidelog::internal::request::{NodeStatus, RequestError};
 use tidelog_bench::clock;
 use tidelog_metadata::{Command, DirectoryStatement, DiskReport, DiskUsage, Site, Statement};
+use tidelog_net::Error;
 use tidelog_net::client::Admin;
 use tidelog_net::client::admin::{ChangeProgress, Removal};
-use tidelog_net::{Error, Target};
+use tidelog_net::reads::Target;
 use tidelog_types::{Address, Incarnation, NodeId, PartitionId};
 
 /// The most nodes that `member add --host` looks for.

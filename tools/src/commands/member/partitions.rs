@@ -16,8 +16,9 @@ use std::time::Duration;
 use tidelog::internal::request::{Reply, RequestError};
 use tidelog_bench::clock;
 use tidelog_metadata::{Command as CoreCommand, HashRing};
-use tidelog_net::client::{Members as Held, NodeView, PartitionView};
-use tidelog_net::{ClientRequest, Error, Target};
+use tidelog_net::client::placement::{Members as Held, NodeView, PartitionView};
+use tidelog_net::reads::Target;
+use tidelog_net::{ClientRequest, Error};
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{LogId, LogName, NodeId, PartitionId};
 
@@ -399,7 +400,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
 fn copies_left(cluster: &MembersClient<'_>) -> BTreeMap<PartitionId, (u64, Option<Duration>)> {
     let sample = || {
         let replicas = cluster.nodes().into_iter().flatten().flat_map(|node| node.partitions);
-        let lacking = |it: tidelog::PartitionStatus| {
+        let lacking = |it: tidelog::status::PartitionStatus| {
             let learners = it.followers.iter().filter(|follower| it.learners.contains(&follower.node));
             Some((it.partition, learners.map(|learner| learner.bytes_behind.unwrap_or(it.bytes)).max()?))
         };
@@ -744,7 +745,7 @@ fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_net::client::{Order, Reason};
+    use tidelog_net::client::placement::{Order, Reason};
     use tidelog_types::Position;
 
     fn held(voters: [u64; 3]) -> Held {

@@ -6,7 +6,7 @@ use crate::health::age;
 use crate::output::{Output, OutputArgs, Printer, about};
 use crate::roll_call::{self, NodeLine};
 use serde::Serialize;
-use tidelog::ReplicaRole;
+use tidelog::status::ReplicaRole;
 
 pub(super) const EXAMPLES: &str = "Example:
   tidelog node list --cluster 127.0.0.1:7101

@@ -5,7 +5,7 @@ use crate::roll_call::{ClusterName, NodeLine};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog::internal::transport::owner;
-use tidelog::{Histogram, NodeStatus, PartitionStatus, ShardReport};
+use tidelog::status::{Histogram, NodeStatus, PartitionStatus, ShardReport};
 use tidelog_bench::clock::Moment;
 use tidelog_types::{NodeId, PartitionId};
 

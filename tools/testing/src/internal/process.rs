@@ -1,10 +1,11 @@
 //! [`SimProcess`]: the shards of one node, without threads.
 
 use std::any::Any;
+use tidelog::EngineError;
+use tidelog::embedded::{MachineFactory, no_machines};
 use tidelog::internal::engine::Handles;
 use tidelog::internal::transport::Transport;
 use tidelog::internal::{Commands, Node, Options, Turn};
-use tidelog::{EngineError, MachineFactory, no_machines};
 use tidelog_io::{Io, Wait};
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_sim::SimIo;

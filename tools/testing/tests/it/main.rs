@@ -5,8 +5,9 @@ mod troubles;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tidelog::embedded::RecoveryReason;
 use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
-use tidelog::{EngineError, Level, NodeId, PartitionId, RecoveryReason};
+use tidelog::{EngineError, Level, NodeId, PartitionId};
 use tidelog_client::Admin;
 use tidelog_client::admin::Removal;
 use tidelog_testing::{Random, Subject, TestCluster, simulate};
@@ -20,6 +21,11 @@ enum Mistake {
     SnapshotLacksTheSum,
     PositionIsWrittenApart,
     FlushLies,
+    DependsOnItsBatch,
+    StoresTheFirstPosition,
+    AppliesOneRecord,
+    SnapshotIsTheLiveFile,
+    InstallKeepsTheInnerPosition,
 }
 
 /// The sum of all bytes, and the position, in one file that is written in place.
@@ -58,11 +64,17 @@ impl StateMachine for Sum {
         Applied::from_bytes(at).map(Stored::At)
     }
 
-    fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> Result<()> {
+    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
         self.hesitate("apply")?;
-        self.sum += batch.iter().flat_map(Entry::records).flatten().map(|byte| u64::from(*byte)).sum::<u64>();
+        let most = if self.mistake == Mistake::AppliesOneRecord { 1 } else { usize::MAX };
+        for entry in batch {
+            self.sum += entry.records().take(most).flatten().map(|byte| u64::from(*byte)).sum::<u64>();
+            results.set(entry, self.sum.to_string());
+        }
+        self.sum += u64::from(self.mistake == Mistake::DependsOnItsBatch && batch.len() > 1);
         self.sum += u64::from(self.mistake == Mistake::DependsOnItsNode && self.path.ends_with("node-2/sum"));
-        Ok(self.store(batch[batch.len() - 1].applied())?)
+        let last = if self.mistake == Mistake::StoresTheFirstPosition { 0 } else { batch.len() - 1 };
+        Ok(self.store(batch[last].applied())?)
     }
 
     fn flush(&mut self) -> Result<()> {
@@ -73,17 +85,27 @@ impl StateMachine for Sum {
     fn snapshot(&mut self) -> io::Result<Snapshot> {
         self.hesitate("snapshot").map_err(|_| io::ErrorKind::WouldBlock)?;
         let sum = if self.mistake == Mistake::SnapshotLacksTheSum { 0 } else { self.sum };
-        Ok(Box::new(io::Cursor::new(sum.to_le_bytes())))
+        Ok(match self.mistake {
+            Mistake::SnapshotIsTheLiveFile => Box::new(std::fs::File::open(&self.path)?),
+            Mistake::InstallKeepsTheInnerPosition => Box::new(io::Cursor::new(std::fs::read(&self.path)?)),
+            _ => Box::new(io::Cursor::new(sum.to_le_bytes())),
+        })
     }
 
-    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
+    fn install(&mut self, mut at: Applied, snapshot: &mut dyn Read) -> Result<()> {
         let mut sum = [0; 8];
         snapshot.read_exact(&mut sum)?;
         self.sum = u64::from_le_bytes(sum);
+        if self.mistake == Mistake::InstallKeepsTheInnerPosition {
+            let mut inner = [0; Applied::BYTES];
+            snapshot.read_exact(&mut inner)?;
+            at = Applied::from_bytes(&inner)?;
+        }
         Ok(self.store(at)?)
     }
 
-    fn query(&self, _: &[u8], answer: &mut Vec<u8>) -> bool {
+    fn query(&self, query: &[u8], answer: &mut Vec<u8>) -> bool {
+        assert!(query.is_empty(), "a bug in the query");
         answer.extend(self.sum.to_string().bytes());
         true
     }
@@ -124,8 +146,15 @@ fn each_mistake_is_named() {
         (Mistake::SnapshotLacksTheSum, "only now: the sum is 0"),
         (Mistake::PositionIsWrittenApart, "within `apply`. Its state should hold"),
         (Mistake::FlushLies, "`flush` must make everything durable"),
+        (Mistake::DependsOnItsBatch, "where a batch ends"),
+        (Mistake::StoresTheFirstPosition, "the position of the last entry"),
+        (Mistake::AppliesOneRecord, "the records have the sum"),
+        (Mistake::SnapshotIsTheLiveFile, "as it is at the call"),
+        (Mistake::InstallKeepsTheInnerPosition, "the position that it is given"),
     ] {
-        let failure = simulate(mistake, 0..5).unwrap_err();
+        // Only a crash within a call needs luck.
+        let failure =
+            simulate(mistake, 0..if mistake == Mistake::PositionIsWrittenApart { 5 } else { 1 }).unwrap_err();
         assert!(failure.what.contains(words), "{failure}");
     }
 }
@@ -211,4 +240,49 @@ fn a_state_follows_its_replica_off_a_drained_node_and_back() {
     cluster.run(admin.undrain(first)).unwrap();
     cluster.run(admin.remove(NodeId(others[0]), false)).unwrap();
     assert_eq!(sum_on(&mut cluster, first.0), "20");
+}
+
+#[test]
+fn a_query_that_panics_fails_alone() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = sums(root.path(), 3, 6);
+    let error =
+        cluster.run(cluster.client().partition_by_id(P).query("panic", Level::Linearizable)).unwrap_err();
+    assert!(
+        error.to_string().contains("a bug in the query") && error.retry() == tidelog::Retry::No,
+        "{error}"
+    );
+    append_and_flush(&mut cluster, &[], 1);
+    assert_eq!([1, 2, 3].map(|node| sum_on(&mut cluster, node)), ["1"; 3]);
+}
+
+#[test]
+fn each_send_of_a_writer_gets_its_result_through_fail_overs() {
+    for options in [tidelog::writes::WriterOptions::shared(), tidelog::writes::WriterOptions::take_over()] {
+        let root = tempfile::tempdir().unwrap();
+        let mut cluster = sums(root.path(), 3, 7);
+        let log = cluster.client().partition_by_id(P);
+        let mut writer = cluster.run(log.writer_with(options)).unwrap();
+        for round in 0..4 {
+            // The leader commits entries that only its followers apply.
+            let leader = cluster.leader(P);
+            let hesitates = root.path().join(format!("{leader}.apply"));
+            std::fs::write(&hesitates, "").unwrap();
+            let sends = Vec::from_iter((0..500).map(|_| writer.try_send(vec![1]).unwrap()));
+            cluster.run_for(Duration::from_millis(200));
+            let in_log = cluster.run(log.describe()).unwrap().bounds.end.0 - 500 * round;
+            assert_eq!(in_log, if round == 0 { 8 } else { 256 });
+            if round % 2 == 0 {
+                cluster.kill(leader)
+            } else {
+                _ = cluster.run(log.transfer_leadership(None)).unwrap()
+            }
+            for (sum, send) in (500 * round + 1..).zip(sends) {
+                assert_eq!(cluster.run(send).unwrap().result, Ok(sum.to_string().into()));
+            }
+            std::fs::remove_file(hesitates).unwrap();
+            cluster.start(leader);
+            cluster.run_for(Duration::from_secs(3));
+        }
+    }
 }

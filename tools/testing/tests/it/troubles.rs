@@ -1,7 +1,9 @@
 //! Replicas whose states are lost, of another history, or not ready.
 
 use super::*;
-use tidelog::{Index, Marks, Offset, Role};
+use tidelog::Offset;
+use tidelog::embedded::{Marks, Role};
+use tidelog::positions::Index;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -158,5 +160,8 @@ fn a_leader_that_keeps_saying_later_transfers_its_leadership() {
     cluster.run_for(3 * SECOND);
     let new = cluster.leader(P);
     assert_ne!(new, old);
-    assert_eq!((cluster.run(append).unwrap().result, sum_on(&mut cluster, new.0)), (None, "2".into()));
+    assert_eq!(
+        (cluster.run(append).unwrap().result, sum_on(&mut cluster, new.0)),
+        (Err(tidelog::NoResult::NotApplied), "2".into())
+    );
 }

@@ -5,7 +5,7 @@
 
 use std::error::Error;
 use std::net::SocketAddr;
-use tidelog::{LocalReplica, Opening, UnstartedShard, config::Config};
+use tidelog::{LocalReplica, config::Config, hosting::{Opening, UnstartedShard}};
 
 pub type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -18,7 +18,7 @@ pub fn main(core: fn(UnstartedShard, Opening, SocketAddr) -> Outcome) -> Outcome
         return Err("give the node's configuration file and the first UDP port".into());
     };
     let port: u16 = port.parse()?;
-    let (opening, shards) = tidelog_net::hosted(Config::load(file)?, tidelog::no_machines())?;
+    let (opening, shards) = tidelog_net::hosted(Config::load(file)?, tidelog::embedded::no_machines())?;
     let spawn = |(shard, port)| {
         let opening = opening.clone();
         std::thread::spawn(move || core(shard, opening, SocketAddr::from(([127, 0, 0, 1], port))))

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering::SeqCst};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
-use tidelog::{Engine, Next, PartitionId, Role, Shard, config::Config};
+use tidelog::{Engine, PartitionId, config::Config};
+use tidelog::hosting::{Next, Shard};
+use tidelog::embedded::Role;
 
 const P: PartitionId = PartitionId(0);
 const LONG: Duration = Duration::from_secs(60);
@@ -57,7 +59,7 @@ impl Node {
         config: Config,
         task: impl AsyncFnOnce(Engine, Arc<Control>) + Send + 'static,
     ) -> Node {
-        let (opening, mut shards) = tidelog_net::hosted(config, tidelog::no_machines()).unwrap();
+        let (opening, mut shards) = tidelog_net::hosted(config, tidelog::embedded::no_machines()).unwrap();
         let control = Arc::<Control>::default();
         let (own, turns, opened) = (control.clone(), control.clone(), opening.clone());
         let thread = std::thread::spawn(move || {

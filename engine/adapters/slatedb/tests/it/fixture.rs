@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tempfile::TempDir;
 use tidelog::config::Config;
-use tidelog::{Bounds, Engine, Partition};
+use tidelog::logs::Bounds;
+use tidelog::{Engine, Partition};
 use tidelog_slatedb::TidelogWal;
 
 pub(crate) const LOG: &str = "wal";

@@ -3,12 +3,14 @@
 use super::*;
 use crate::platter::{self, Item, kind};
 use tidelog::internal::request::{Read, Request, Until, WaitPolicy};
-use tidelog_net::client::{AppendOptions, Level, Start};
+use tidelog_net::client::Level;
+use tidelog_net::client::reads::Start;
+use tidelog_net::client::writes::AppendOptions;
 
 /// A read of one byte from a certain node.
 fn probe(node: u64, from: Start, level: Level, wait_policy: WaitPolicy) -> ClientRequest {
     let read = Read::Records { partition: P0, from, to: None, bytes_max: 1, level, wait_policy };
-    ClientRequest::new(Request::Read(read)).at(tidelog_net::Target::Node(NodeId(node)))
+    ClientRequest::new(Request::Read(read)).at(tidelog_net::reads::Target::Node(NodeId(node)))
 }
 
 /// The marks are those of the old log until the base is durable. The checker looked for their entries in the new one.
@@ -97,7 +99,7 @@ fn a_read_barrier_that_a_base_satisfies_names_an_offset_behind_its_record() {
         while low_water() <= done.position.index.next() {
             s.wait(client.append_with(P0, AppendOptions::new(), &"x".repeat(2000))).unwrap();
         }
-        let level = Level::Session(client.partition(P0).token(done.position).unwrap());
+        let level = client.partition(P0).token(&done).level();
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
         let barrier = client.request(probe(behind, Start::First, level, wait_policy));
         s.pass(ms(100));

@@ -13,12 +13,12 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_net::client::internal::Driver;
+use tidelog_net::client::reads::{Page, Start, TailError, TailEvent};
 use tidelog_net::client::wire::Reply;
-use tidelog_net::client::{
-    AppendOptions, Appended, ConsistentCore, Level, Offset, Page, Partition, PartitionId, Pending, Record,
-    Start, TailError, TailEvent,
-};
-use tidelog_net::{ClientOptions, ClientRequest, Error, Target};
+use tidelog_net::client::writes::AppendOptions;
+use tidelog_net::client::{Appended, ConsistentCore, Level, Offset, Partition, PartitionId, Pending, Record};
+use tidelog_net::reads::Target;
+use tidelog_net::{ClientOptions, ClientRequest, Error};
 use tidelog_sim::World;
 use tidelog_types::Monotonic;
 

@@ -2,8 +2,10 @@
 
 use super::members::wait_of;
 use super::*;
-use tidelog_net::Target;
-use tidelog_net::client::{LogChange, LogOptions, PartitionStatus};
+use tidelog_net::client::LogOptions;
+use tidelog_net::client::logs::LogChange;
+use tidelog_net::client::status::PartitionStatus;
+use tidelog_net::reads::Target;
 
 /// The nodes from this id on are plain, and no entry is kept long for a replica that is away.
 fn plain_from(first: u64) -> impl Fn(&mut Profile) {
@@ -59,7 +61,7 @@ fn until_trimmed(s: &Scenario, node: u64, id: PartitionId) {
 fn has_state(s: &Scenario, node: u64, id: PartitionId) {
     s.until(PATIENCE, "the node leads", || s.leading(id) == Some(node));
     let client = s.client();
-    assert!((0..3).any(|_| s.wait(client.append(id)).unwrap().result.is_some()));
+    assert!((0..3).any(|_| s.wait(client.append(id)).unwrap().result.is_ok()));
 }
 
 fn restart_as(s: &Scenario, node: u64, plain_from: u64) {

@@ -2,8 +2,8 @@
 
 use super::*;
 use tidelog_metadata::{Command, Query};
-use tidelog_net::Target;
 use tidelog_net::client::Level;
+use tidelog_net::reads::Target;
 
 /// The state machines of these nodes fail at a poisoned command.
 fn failing_on(nodes: &[u64]) -> impl Fn(&mut Profile) {
@@ -154,7 +154,7 @@ fn any_commands_lead_to_the_same_state_after_a_start() {
         for round in 0..400 {
             let request = ClientRequest::command(&any_command(&mut random, &leases));
             let reply = s.wait(client.request(request));
-            let Ok(Reply::Appended { result: Some(result), .. }) = reply else { panic!("{reply:?}") };
+            let Ok(Reply::Appended { result: Ok(result), .. }) = reply else { panic!("{reply:?}") };
             if let tidelog_metadata::Outcome::Granted { lease, .. } =
                 tidelog_metadata::Outcome::decode(&result).unwrap()
             {

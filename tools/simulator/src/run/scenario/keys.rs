@@ -4,8 +4,10 @@ use super::*;
 use crate::key_history::{KeyOutcome, KeyRequest};
 use tidelog::internal::request::{InvalidReason, Request, Write};
 use tidelog_metadata::Command;
-use tidelog_net::Target;
-use tidelog_net::client::{Conflict, LogChange, LogOptions, Outcome};
+use tidelog_net::client::coordination::Conflict;
+use tidelog_net::client::logs::LogChange;
+use tidelog_net::client::{LogOptions, Outcome};
+use tidelog_net::reads::Target;
 use tidelog_types::{AppendOptions, SessionKey};
 
 /// Regression: a program counted partitions from 1, and so appended to the core. One of its records parsed as a

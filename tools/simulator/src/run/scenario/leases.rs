@@ -2,11 +2,11 @@
 
 use super::*;
 use tidelog_metadata::Command;
-use tidelog_net::Target;
-use tidelog_net::client::{
-    AppendOptions, BusyReason, Claim, Fence, HeldTask, Level, Sequence, SessionKey, SessionRef, TaskEvent,
-    WatchError,
-};
+use tidelog_net::client::coordination::{Claim, HeldTask, TaskEvent, WatchError};
+use tidelog_net::client::errors::BusyReason;
+use tidelog_net::client::writes::{AppendOptions, Sequence, SessionKey, SessionRef};
+use tidelog_net::client::{Fence, Level};
+use tidelog_net::reads::Target;
 
 const HOUR: Duration = secs(3600);
 
@@ -27,7 +27,12 @@ fn a_holder_with_a_successor_does_not_trim_a_sealed_log() {
         let (client, next) = (s.client(), s.client());
         let lease = s.wait(client.core().lease("disk", HOUR)).unwrap().unwrap();
         append(s, &client, P0, lease.fence()).unwrap();
-        s.run.borrow_mut().checkers.commits_mut().ledger(P0.0).announce(None, tidelog::Authority::Force);
+        s.run
+            .borrow_mut()
+            .checkers
+            .commits_mut()
+            .ledger(P0.0)
+            .announce(None, tidelog::writes::Authority::Force);
         let end = s.wait(client.partition(P0).seal_with(lease.fence())).unwrap().end;
         s.wait(next.core().revoke(lease.token())).unwrap();
         let successor = s.wait(next.core().lease("disk", HOUR)).unwrap().unwrap();

@@ -1,7 +1,10 @@
 //! Logs that are created, written and deleted while nodes are away, restart or lose their disks.
 
 use super::*;
-use tidelog_net::client::{AppendOptions, Batch, Log, LogChange, LogOptions, Start, TailError, TailEvent};
+use tidelog_net::client::logs::LogChange;
+use tidelog_net::client::reads::{Start, TailError, TailEvent};
+use tidelog_net::client::writes::AppendOptions;
+use tidelog_net::client::{Batch, Log, LogOptions};
 
 fn create(s: &Scenario, client: &Client, options: LogOptions) -> Log {
     s.wait(client.handle.cluster().create_log("wal", options)).unwrap()
@@ -149,7 +152,7 @@ fn the_state_of_a_partition_outlives_a_trim_of_everything_and_reaches_a_replica_
         let after = s.wait(partition.describe()).unwrap();
         assert_eq!((after.bounds, after.settings), (before.bounds, before.settings));
         assert_eq!((after.writer_token, after.cursors.len()), (before.writer_token, 1));
-        assert_eq!(s.wait(writer.try_send("next").unwrap()).unwrap().start, Offset(100));
+        assert_eq!(s.wait(writer.try_send("next").unwrap()).unwrap().offsets.start, Offset(100));
     });
 }
 
@@ -174,7 +177,7 @@ fn a_leader_that_crashes_right_after_a_trim_still_gives_a_base() {
             s.pass(secs(1));
             (1..19).for_each(|_| _ = append());
             if machines {
-                let target = tidelog_net::Target::Node(NodeId(leader));
+                let target = tidelog_net::reads::Target::Node(NodeId(leader));
                 s.wait(client.request(ClientRequest::snapshot(id, target))).unwrap();
             }
             s.pass(secs(2));
@@ -216,7 +219,7 @@ fn a_replica_with_damage_below_a_trim_keeps_the_records_that_a_snapshot_covers()
         s.wait(partition.trim(Offset(10))).unwrap();
         for node in s.others(damaged) {
             s.until(PATIENCE, "the trim is applied", || marks(node).high_water.0 > first.0 + 19);
-            let target = tidelog_net::Target::Node(NodeId(node));
+            let target = tidelog_net::reads::Target::Node(NodeId(node));
             s.wait(client.request(ClientRequest::snapshot(id, target))).unwrap();
             s.until(PATIENCE, "the entry is removed", || marks(node).low_water > first);
         }
@@ -447,7 +450,7 @@ fn a_move_of_the_first_log_keeps_the_records_behind_its_snapshot() {
         let to = s.others(from)[0];
         (0..20).for_each(|_| _ = s.wait(client.append(P0)).unwrap());
         s.wait(client.partition(P0).set_cursor("reader", Offset(10))).unwrap();
-        s.wait(client.request(ClientRequest::snapshot(P0, tidelog_net::Target::Leader))).unwrap();
+        s.wait(client.request(ClientRequest::snapshot(P0, tidelog_net::reads::Target::Leader))).unwrap();
         s.pass(secs(2));
         let order = tidelog_metadata::Command::Move { partition: P0, from: NodeId(from), to: NodeId(to) };
         s.insist(ClientRequest::command(&order)).unwrap();

@@ -2,8 +2,10 @@
 
 use super::*;
 use tidelog_metadata::Reason;
-use tidelog_net::Target;
-use tidelog_net::client::{AppendOptions, Level, WaitStatus};
+use tidelog_net::client::Level;
+use tidelog_net::client::status::WaitStatus;
+use tidelog_net::client::writes::AppendOptions;
+use tidelog_net::reads::Target;
 
 pub(super) fn numbers(nodes: &[NodeId]) -> Vec<u64> {
     nodes.iter().map(|node| node.0).collect()

@@ -1,8 +1,9 @@
 //! Reads at every level on every node, and tails, while leaders fail.
 
 use super::*;
-use tidelog_net::Target;
-use tidelog_net::client::{Level, Start, TailEvent};
+use tidelog_net::client::Level;
+use tidelog_net::client::reads::{Start, TailEvent};
+use tidelog_net::reads::Target;
 use tidelog_types::ReplicatedMs;
 
 /// One follower lacks the record when it is asked.
@@ -13,7 +14,7 @@ fn every_node_serves_every_level() {
         for behind in s.others(s.leader(P0)) {
             s.isolate(behind);
             let done = s.wait(client.append(P0)).unwrap();
-            let (at, token) = (done.offsets.start, client.partition(P0).token(done.position).unwrap());
+            let (at, token) = (done.offsets.start, client.partition(P0).read_token(done.position).unwrap());
             let levels = [Level::Linearizable, Level::Lease, Level::Session(token), Level::Stale(ms(0))];
             let mut reads = Vec::new();
             for node in s.nodes().into_iter().map(|node| Target::Node(NodeId(node))) {

@@ -3,13 +3,15 @@
 use super::members::numbers;
 use super::*;
 use crate::platter::{self, Item, kind};
+use tidelog_net::client::LogOptions;
 use tidelog_net::client::admin::{
     Admin, Consent, Nodes, PartitionPlan, Prospect, Recovery, RecoveryError, RecoveryPlan,
 };
-use tidelog_net::client::{
-    Generation, LogChange, LogOptions, PartitionStatus, Sequence, SessionKey, SessionRef, Start, TailError,
-    TailEvent,
-};
+use tidelog_net::client::logs::LogChange;
+use tidelog_net::client::positions::Generation;
+use tidelog_net::client::reads::{Start, TailError, TailEvent};
+use tidelog_net::client::status::PartitionStatus;
+use tidelog_net::client::writes::{Sequence, SessionKey, SessionRef};
 use tidelog_types::Suspended;
 
 fn five_replicas(profile: &mut Profile) {
@@ -25,7 +27,7 @@ fn replica(s: &Scenario, node: u64, partition: PartitionId) -> Option<PartitionS
 }
 
 /// Returns the wait that a node's status lists for the first partition.
-fn wait(s: &Scenario, node: u64) -> tidelog::WaitStatus {
+fn wait(s: &Scenario, node: u64) -> tidelog::status::WaitStatus {
     s.status(node).waits.into_iter().find(|wait| wait.partition == Some(P0)).expect("it waits")
 }
 
@@ -449,7 +451,10 @@ fn a_restored_cluster_begins_a_new_era() {
         assert!(s.wait(core.put("b", "new")).unwrap() > lost);
         assert!(s.wait(core.lease("disk", secs(60))).unwrap().unwrap().token() > token);
         let told = s.wait(watch.next());
-        assert!(matches!(told, Err(tidelog_net::client::WatchError::Compacted { .. })), "{told:?}");
+        assert!(
+            matches!(told, Err(tidelog_net::client::coordination::WatchError::Compacted { .. })),
+            "{told:?}"
+        );
         s.kill_all();
         s.start_all();
         assert_eq!(
@@ -540,7 +545,7 @@ fn a_place_from_before_a_recovery_neither_reads_nor_trims_later_records() {
         assert_eq!(s.wait(partition.trim(checkpoint)).err(), diverged);
         assert_eq!(s.wait(partition.set_cursor("consumer", checkpoint)).err(), diverged);
         assert_eq!(s.wait(partition.read_from(checkpoint).all()).err(), diverged);
-        let conditional = tidelog::AppendOptions::new().expect(checkpoint);
+        let conditional = tidelog::writes::AppendOptions::new().expect(checkpoint);
         assert_eq!(s.wait(partition.append_with(conditional, "more")).err(), diverged);
     });
 }

@@ -1,8 +1,8 @@
 //! The logs of removed replicas. They used to be deleted at once, so one wrong membership change erased every copy.
 
 use super::*;
-use tidelog_net::Target;
 use tidelog_net::client::Level;
+use tidelog_net::reads::Target;
 
 /// Runs a story in which a follower has just been removed from the partition, with the node and its last record.
 fn after_a_removal(story: impl Fn(&Scenario, u64, Index)) {

@@ -1,8 +1,9 @@
 //! The answers to a client while a node hangs: a stopped process accepts connections and answers nothing.
 
 use super::*;
-use tidelog_net::Target;
-use tidelog_net::client::{AppendOptions, Level, Outcome, Sequence, SessionKey, SessionRef};
+use tidelog_net::client::writes::{AppendOptions, Sequence, SessionKey, SessionRef};
+use tidelog_net::client::{Level, Outcome};
+use tidelog_net::reads::Target;
 
 /// Regression: the handshake with the first address had three seconds, so a shorter time-out never reached the second.
 #[test]

@@ -1,8 +1,8 @@
 //! A shard takes one snapshot at a time, and fetches one at a time. Every partition and every peer has its turn.
 
 use super::*;
-use tidelog_net::Target;
-use tidelog_net::client::AppendOptions;
+use tidelog_net::client::writes::AppendOptions;
+use tidelog_net::reads::Target;
 
 const LAST: PartitionId = PartitionId(2);
 const ALL: [PartitionId; 3] = [P0, PartitionId(1), LAST];

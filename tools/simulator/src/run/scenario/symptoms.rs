@@ -1,7 +1,7 @@
 //! Symptoms: each fault is named on the right node, and on no other. The symptom ends with its cause.
 
 use super::*;
-use tidelog::SymptomKind::{self, ClockSkew, DiskSlow, NodeSlow, PeerUnreachable};
+use tidelog::status::SymptomKind::{self, ClockSkew, DiskSlow, NodeSlow, PeerUnreachable};
 
 impl Scenario {
     /// The symptoms of all nodes: the node, the kind, and the peer or 0.

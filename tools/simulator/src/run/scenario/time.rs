@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::profile::TIME_STEP_MAX;
-use tidelog_net::Target;
 use tidelog_net::client::Level;
+use tidelog_net::reads::Target;
 
 const MINUTE: i64 = 60_000;
 const YEAR: i64 = 365 * 24 * 60 * MINUTE;

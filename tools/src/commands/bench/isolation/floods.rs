@@ -8,9 +8,11 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidelog::internal::request::{Operation, Read, Request, Until, Write};
-use tidelog::{Authority, Batch, Error, Level};
+use tidelog::writes::Authority;
+use tidelog::{Batch, Error, Level};
 use tidelog_metadata::{Command, LogSpec, Query};
-use tidelog_net::{Client, ClientRequest, Target};
+use tidelog_net::reads::Target;
+use tidelog_net::{Client, ClientRequest};
 use tidelog_types::{LogId, NodeId, Offset, PartitionId, SessionKey};
 
 /// The name of the hostile client, of its log, and the prefix of its rights.
