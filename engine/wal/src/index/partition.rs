@@ -75,6 +75,11 @@ pub(crate) struct PartitionLog {
 }
 
 impl PartitionLog {
+    /// The first position of each run of one generation.
+    pub(crate) fn generations(&self) -> Vec<Position> {
+        self.runs.iter().map(|run| Position::new(run.first, run.generation)).collect()
+    }
+
     /// Adds an entry of `bytes` bytes at `lsn`, in the batch at `batch`. Indexes must arrive in order. `before` has the
     /// entry's own offset and timestamp.
     #[inline(always)]

@@ -9,7 +9,10 @@
 //! damaged is read again before it is reported.
 
 mod before_checkpoint;
+mod remains;
 mod sorted;
+
+pub use remains::{FoundEntry, Remains, newest_header, replay};
 
 use crate::error::{BadWhy, Finding, OpenError, Verdict};
 use crate::format::{BatchHeader, Footer, FormatError, SegmentHeader, Span};

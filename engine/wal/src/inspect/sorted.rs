@@ -25,14 +25,14 @@ use tidelog_types::{Lsn, PartitionId, RecordHeader};
 const STEP_BYTES: usize = 1 << 20;
 
 /// One open file of records.
-struct RecordFile {
+pub(super) struct RecordFile {
     base: Lsn,
     window: ReadAhead,
 }
 
 impl RecordFile {
     /// Opens the file at `base` for the duration of `read`.
-    fn with<T>(
+    pub(super) fn with<T>(
         disk: &mut BlockingDisk<'_>,
         options: &Options,
         base: Lsn,
@@ -45,7 +45,7 @@ impl RecordFile {
     }
 
     /// Visits the whole records in `from .. to`. Returns the first damage.
-    fn walk(
+    pub(super) fn walk(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         (from, to): (Lsn, Lsn),
@@ -87,7 +87,7 @@ impl RecordFile {
 
     /// Visits the whole entries of a sorted file as readers find them: by its summary, if that is whole. Returns the
     /// first damage.
-    fn entries(
+    pub(super) fn entries(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         options: &Options,

@@ -175,7 +175,7 @@ fn holder(names: &[NamedSegment], lsn: Lsn) -> Option<&NamedSegment> {
 }
 
 /// Reads `len` bytes at `lsn`, or fewer if they do not exist.
-fn bytes_at(
+pub(crate) fn bytes_at(
     disk: &mut BlockingDisk<'_>,
     names: &[NamedSegment],
     lsn: Lsn,
@@ -197,7 +197,7 @@ fn is_gone(names: &[NamedSegment], lsn: Lsn) -> bool {
 }
 
 /// Reads the checkpoint that ends in the batch at `batch`. Returns `None` if it begins in a reclaimed segment.
-fn load(
+pub(crate) fn load(
     disk: &mut BlockingDisk<'_>,
     names: &[NamedSegment],
     store: Incarnation,

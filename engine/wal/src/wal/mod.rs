@@ -167,6 +167,11 @@ impl Wal {
         }
     }
 
+    /// The position at which each generation of the partition's entries begins, in ascending order.
+    pub fn generations(&self, partition: PartitionId) -> Vec<Position> {
+        self.core.partitions.get(partition).map(|log| log.generations()).unwrap_or_default()
+    }
+
     /// The file of the segment that is written.
     #[inline]
     pub const fn active_file(&self) -> FileId {

@@ -19,7 +19,7 @@ use crate::options::Options;
 use crate::segment::allocator::{Pressure, RESERVED_SEGMENTS, SURPLUS_MAX};
 use crate::segment::open_files::FILES_OPEN_MAX;
 use tidelog_io::Space;
-use tidelog_types::Monotonic;
+use tidelog_types::{Monotonic, PartitionId};
 
 /// On a full disk, one part in this many of the last segment open to entries is left for work that frees space.
 const OWN_PART: u64 = 4;
@@ -212,6 +212,13 @@ impl Wal {
     /// Bytes of the WAL's segments and sorted files, including the prepared segments.
     pub fn disk_bytes(&self) -> u64 {
         self.core.files.bytes() + self.core.segments.ready_bytes()
+    }
+
+    /// The estimated bytes of the records that a partition keeps. The call visits its whole index.
+    pub fn kept_bytes(&self, partition: PartitionId) -> u64 {
+        let Some(log) = self.core.partitions.get(partition) else { return 0 };
+        let recent = log.spans.iter().map(|span| u64::from(span.held));
+        recent.chain(log.refs.iter().map(|old| u64::from(old.bytes))).sum()
     }
 
     /// Bytes of memory that grow with the stored data: the refs, and the table of files. The call visits all of them.
