@@ -90,7 +90,7 @@ impl Batch {
         self.push(group, GroupChange::PurgeTo { index }, 0)
     }
 
-    /// Sets a key of the group. Keys and values stay in memory, within [`METADATA_BYTES_MAX`](crate::METADATA_BYTES_MAX).
+    /// Sets a key of the group. Keys and values stay in memory, within [`METADATA_BYTES_MAX`](crate::limits::METADATA_BYTES_MAX).
     pub fn put(&mut self, group: u64, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> &mut Batch {
         let (key, value) = (key.into(), value.into());
         let bytes = key.len() + value.len();

@@ -1,6 +1,7 @@
 //! The driver owns the back-end. The log's thread calls [`Driver::turn`] until the log has ended.
 
 use crate::Error;
+use crate::closing::ClosingState;
 use crate::committer::Committer;
 use crate::front::{Front, WATCH_EVERY, WriteWaiter, notify};
 use crate::identity::StoreIdentity;
@@ -8,12 +9,12 @@ use crate::journal::Journal;
 use crate::log_core::LogCore;
 use crate::options::Options;
 use crate::shared::SharedLog;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_io::{Completion, Io, IoTag, Op, Wait};
-use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
-use tidelog_types::{Incarnation, NodeId, ShardId};
-use tidelog_wal::{RESERVED_SEGMENTS, Wal};
+use tidelog_types::limits::PAGE_BYTES;
+use tidelog_wal::RESERVED_SEGMENTS;
 
 /// An opening stops waiting for the reserved segments when the WAL has done nothing for this long.
 const REGAIN_QUIET: Duration = Duration::from_millis(300);
@@ -24,6 +25,8 @@ const REGAIN_MAX: Duration = Duration::from_secs(30);
 pub struct Driver {
     log: Arc<SharedLog>,
     io: Box<dyn Io>,
+    dir: PathBuf,
+    identity: StoreIdentity,
     has_ended: bool,
     // These are kept for their memory.
     ops: Vec<(IoTag, Op)>,
@@ -35,25 +38,21 @@ impl Driver {
     /// Opens the log in a directory that exists and that nobody else uses.
     pub(crate) fn open(mut io: Box<dyn Io>, options: &Options) -> Result<Driver, Error> {
         let identity = StoreIdentity::establish(&mut *io, options)?;
-        let (store, segment_bytes) = (Incarnation(identity.store), identity.segment_bytes);
-        let batch_bytes_max = BATCH_BYTES_MAX.min(segment_bytes as usize / 4) / PAGE_BYTES * PAGE_BYTES;
-        let settings = tidelog_wal::Options {
-            segment_bytes,
-            batch_bytes_max,
-            checkpoint_every: segment_bytes,
-            // The front has the newest entries.
-            cache_bytes_max: batch_bytes_max,
-            epoch_min: identity.epoch,
-            refuses_damage: true,
-            // With a shorter time, each batch of a caller would have to wake the thread.
-            marker_after: WATCH_EVERY,
-            ..tidelog_wal::Options::new(&options.dir, NodeId(1), ShardId(0), store)
-        };
-        let mut journal = Journal::default();
-        let (wal, _, _) = Wal::open(&mut *io, settings, &mut journal).map_err(Error::of_opening)?;
-        identity.raise(&mut *io, &options.dir, wal.epoch())?;
-        let state = journal.finish()?;
-        let chunk_bytes = batch_bytes_max / 8;
+        Driver::open_as(io, options, identity)
+    }
+
+    /// Like [`Self::open`], for a directory whose identity is known.
+    pub(crate) fn open_as(
+        mut io: Box<dyn Io>,
+        options: &Options,
+        mut identity: StoreIdentity,
+    ) -> Result<Driver, Error> {
+        let (dir, settings) = (&options.dir, identity.wal_options(&options.dir));
+        let chunk_bytes = settings.batch_bytes_max / 8;
+        let closing = ClosingState::load(&mut *io, dir, identity.store)?;
+        let (wal, state) =
+            Journal::new(identity.record, closing.map(|it| it.state)).open(&mut *io, settings)?;
+        identity.raise(&mut *io, dir, wal.epoch(), &state)?;
         assert!(chunk_bytes + PAGE_BYTES <= wal.message_bytes_max(), "a chunk fits any empty batch");
         let front = Front::new(state.table.clone(), options, chunk_bytes, io.waker());
         front.note_full(wal.is_full());
@@ -62,6 +61,8 @@ impl Driver {
         let mut driver = Driver {
             log,
             io,
+            dir: dir.clone(),
+            identity,
             has_ended: false,
             ops: Vec::new(),
             completions: Vec::new(),
@@ -95,18 +96,45 @@ impl Driver {
         Arc::clone(&self.log)
     }
 
+    /// The back-end of a log that has ended.
+    pub(crate) fn io(&mut self) -> &mut dyn Io {
+        &mut *self.io
+    }
+
+    /// Lends the back-end between two turns. `work` returns the log's completions that it has met.
+    pub(crate) fn lend_io<T>(&mut self, work: impl FnOnce(&mut dyn Io) -> (T, Vec<Completion>)) -> T {
+        let (result, completions) = work(&mut *self.io);
+        self.log.with_core(|core| completions.into_iter().for_each(|completion| core.complete(completion)));
+        result
+    }
+
     /// Does the work that is due, and waits at most `wait_max` for more. Returns `false` once the log has ended.
     pub fn turn(&mut self, wait_max: Duration) -> bool {
         if !self.has_ended
             && let Err(reason) = self.work(wait_max)
         {
             self.has_ended = true;
+            let is_clean = reason == Error::Closed;
             if let Some((mut core, completion)) = self.log.end(reason) {
                 completion.into_iter().for_each(|completion| core.complete(completion));
+                let closing = is_clean.then(|| core.closing_state(self.identity.store));
                 core.close(&mut *self.io);
+                if let Some(Err(error)) = closing.map(|closing| self.record_end(&closing)) {
+                    self.log.front.fail_close(Error::failed(format!(
+                        "all writes are durable, but their end was not recorded: {error}"
+                    )));
+                }
             }
         }
         !self.has_ended
+    }
+
+    fn record_end(&mut self, closing: &ClosingState) -> Result<(), Error> {
+        // A full disk has no room for the state, but still takes the new name.
+        if let Err(error) = closing.save(&mut *self.io, &self.dir) {
+            tracing::warn!(%error, "a local log is closed without a copy of its table");
+        }
+        self.identity.raise(&mut *self.io, &self.dir, closing.epoch, &closing.state)
     }
 
     /// The error is the reason for the log's end.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use tidelog_io::{IoError, LockError};
 use tidelog_wal::OpenError;
 
-/// The reason why a call has failed.
+/// The reason why a call has failed. [`Error::is_retryable`] tells whether to repeat it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -32,14 +32,20 @@ pub enum Error {
         /// One of its files.
         name: String,
     },
+    /// The directory holds a part of a [salvaged](crate::salvage::copy) log.
+    #[error("the salvage into {} was interrupted: repeat it", dir.display())]
+    UnfinishedSalvage {
+        /// The directory.
+        dir: PathBuf,
+    },
     /// The system refused an operation of an opening or a read. The call may be repeated.
     #[error("{message}")]
     Io {
         /// The operation, its file, and the system's error.
         message: String,
     },
-    /// Bytes that were durable are damaged or missing.
-    #[error("the log is damaged: {message}. Restore it from a backup or from another replica")]
+    /// Bytes that were durable are damaged or missing. [`salvage`](crate::salvage) saves the rest.
+    #[error("the log is damaged: {message}. `tidelog wal repair` tells what can be salvaged")]
     Damaged {
         /// The place and the kind of the damage.
         message: String,
@@ -96,6 +102,20 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether the same call may succeed later. It has changed nothing then. After [`Error::Failed`] no call succeeds: open
+    /// the log again.
+    pub const fn is_retryable(&self) -> bool {
+        matches!(self, Error::Locked { .. } | Error::Io { .. } | Error::DiskFull | Error::TooManyReads)
+    }
+
+    /// The text without the advice about damage.
+    pub(crate) fn into_reason(self) -> String {
+        match self {
+            Error::Damaged { message } => message,
+            other => other.to_string(),
+        }
+    }
+
     pub(crate) fn io(error: impl ToString) -> Error {
         Error::Io { message: error.to_string() }
     }

@@ -8,6 +8,7 @@ use crate::batch::Batch;
 use crate::options::{Options, READS_MAX};
 use crate::recent::RecentEntries;
 use crate::table::{Effect, Extent, GroupTable};
+use crate::usage::Metrics;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use std::collections::VecDeque;
@@ -295,6 +296,13 @@ impl Front {
         Ok(look(&self.lock_open()?.table))
     }
 
+    /// Completes the metrics of the WAL.
+    pub(crate) fn metrics(&self, of_wal: Metrics) -> Result<Metrics, Error> {
+        let state = self.lock_open()?;
+        let (pending_bytes, metadata_bytes) = (state.pending_bytes, state.table.metadata_bytes());
+        Ok(Metrics { writes: self.durable.load(Ordering::Relaxed), pending_bytes, metadata_bytes, ..of_wal })
+    }
+
     /// Begins a read. Its entries are fixed here: no later write changes them.
     pub(crate) fn read(&self, id: u64, range: Range<u64>, bytes_max: usize) -> Result<Lookup, Error> {
         let mut guard = self.lock_open()?;
@@ -351,7 +359,20 @@ impl Front {
         self.lock().ended.clone().unwrap_or(Error::Closed)
     }
 
+    /// Whether a log that has ended was closed cleanly.
+    pub(crate) fn result_of_close(&self) -> Result<(), Error> {
+        match self.end_reason() {
+            Error::Closed => Ok(()),
+            error => Err(error),
+        }
+    }
+
     // The calls of a turn.
+
+    /// Notes that the last step of a clean close has failed.
+    pub(crate) fn fail_close(&self, error: Error) {
+        self.lock().ended = Some(error);
+    }
 
     /// Returns whether the log's thread must take its next turn within [`WATCH_EVERY`].
     pub(crate) fn renew_watch(&self, now: Monotonic) -> bool {

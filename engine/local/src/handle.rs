@@ -3,16 +3,20 @@
 use crate::driver::Driver;
 use crate::front::{Front, LoneWrite, Lookup, WriteWaiter};
 use crate::shared::SharedLog;
+use crate::usage::{GroupSize, Metrics};
 use crate::{Batch, Error, Options, identity};
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Range;
+use std::path::Path;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::task::{Context, Poll, ready};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tidelog_io::{DirectoryLock, Io, IoOptions, IoPlan, Storage};
+use tidelog_types::Index;
 
 /// The longest sleep of an idle log's thread.
 const IDLE_WAIT: Duration = Duration::from_secs(60);
@@ -41,7 +45,8 @@ impl LocalLog {
     /// frees the space that the next opening needs, for at most 30 s.
     ///
     /// # Errors
-    /// [`Error::Options`], [`Error::Locked`], [`Error::Foreign`], [`Error::Damaged`] or [`Error::Io`].
+    /// [`Error::Options`], [`Error::Locked`], [`Error::Foreign`], [`Error::UnfinishedSalvage`] or [`Error::Io`].
+    /// After [`Error::Damaged`], see [`salvage`](crate::salvage).
     pub fn open(options: Options) -> Result<LocalLog, Error> {
         options.check()?;
         let options = Options { dir: std::path::absolute(&options.dir).map_err(Error::io)?, ..options };
@@ -151,6 +156,61 @@ impl LocalLog {
         self.0.log.front.look(|table| table.group(group)?.get(key).map(<[u8]>::to_vec))
     }
 
+    /// The keys of the group that begin with `prefix`, and their values. The empty prefix gives all.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] or [`Error::Closed`].
+    pub fn scan(&self, group: u64, prefix: impl AsRef<[u8]>) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Error> {
+        let prefix = prefix.as_ref();
+        self.0.log.front.look(|table| {
+            let found = table.group(group).into_iter().flat_map(|group| group.scan(prefix));
+            found.map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+        })
+    }
+
+    /// The size of the group. It is zero if there is no such group.
+    ///
+    /// # Errors
+    /// As [`Self::metrics`].
+    pub fn size(&self, group: u64) -> Result<GroupSize, Error> {
+        let found = self.0.log.front.look(|table| {
+            let group = table.group(group)?;
+            let key_bytes = group.scan(&[]).map(|(key, value)| (key.len() + value.len()) as u64).sum();
+            Some((group.partition(), group.bounds(), key_bytes))
+        })?;
+        let Some((partition, bounds, key_bytes)) = found else { return Ok(GroupSize::default()) };
+        let entry_bytes = self.0.log.look_at_wal(|wal| wal.kept_bytes(partition))?;
+        Ok(GroupSize { entries: bounds.end - bounds.start, entry_bytes, key_bytes })
+    }
+
+    /// At most `count_max` groups that hold the oldest files, oldest first. Purge them to free those files. Entries that
+    /// the log has had to rewrite count as equally old, and as older than all others. The call visits every group.
+    ///
+    /// # Errors
+    /// As [`Self::metrics`].
+    pub fn oldest_groups(&self, count_max: usize) -> Result<Vec<u64>, Error> {
+        let firsts: Vec<_> = self.0.log.front.look(|table| {
+            let filled = table.groups().filter(|(_, group)| !group.bounds().is_empty());
+            filled.map(|(id, group)| (id, group.partition(), Index(group.first_chunk()))).collect()
+        })?;
+        let mut places: Vec<_> = self.0.log.look_at_wal(|wal| {
+            firsts
+                .into_iter()
+                .filter_map(|(id, partition, first)| Some((wal.position_of(partition, first)?, id)))
+                .collect()
+        })?;
+        places.sort_unstable();
+        Ok(places.into_iter().take(count_max).map(|(_, id)| id).collect())
+    }
+
+    /// The log's counters and gauges. The call does not wait for the disk. [`usage`](crate::usage) has an example.
+    ///
+    /// # Errors
+    /// [`Error::Failed`] or [`Error::Closed`]. [`Error::OwnThread`] in a callback.
+    pub fn metrics(&self) -> Result<Metrics, Error> {
+        self.0.log.front.metrics(self.0.log.look_at_wal(|wal| Metrics::of(wal))?)
+    }
+
     /// The groups that exist, in ascending order.
     ///
     /// # Errors
@@ -162,7 +222,8 @@ impl LocalLog {
         Ok(groups)
     }
 
-    /// Closes the log for all handles. The call blocks until all writes are durable and the directory is unlocked.
+    /// Closes the log for all handles. The call blocks until all writes are durable and the directory is unlocked. It
+    /// records the end of the log, so that the next opening notices a lost end.
     ///
     /// # Errors
     /// [`Error::Failed`] if the log has failed; it is closed then too. [`Error::OwnThread`] in a callback; the log then
@@ -185,10 +246,7 @@ impl LogOwner {
         let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
         // After a panic, the front has the error.
         let _ = thread.take().map(JoinHandle::join);
-        match self.log.front.end_reason() {
-            Error::Closed => Ok(()),
-            error => Err(error),
-        }
+        self.log.front.result_of_close()
     }
 }
 
@@ -199,10 +257,15 @@ impl Drop for LogOwner {
     }
 }
 
-fn open_locked(options: &Options) -> Result<(DirectoryLock, Driver), Error> {
+/// A back-end for the files in `dir`.
+pub(crate) fn open_io(dir: &Path) -> Result<Box<dyn Io>, Error> {
     let mut wanted = IoOptions::default();
     wanted.connections_max = IoOptions::small().connections_max;
-    let mut io = IoPlan::new(None, wanted, &Storage::of(&options.dir)).open().map_err(Error::io)?;
+    IoPlan::new(None, wanted, &Storage::of(dir)).open().map_err(Error::io)
+}
+
+fn open_locked(options: &Options) -> Result<(DirectoryLock, Driver), Error> {
+    let mut io = open_io(&options.dir)?;
     identity::create_directory(&mut *io, &options.dir)?;
     let lock = tidelog_io::lock_directory(&options.dir).map_err(Error::of_lock)?;
     Ok((lock, Driver::open(io, options)?))

@@ -3,16 +3,17 @@
 //! A *commit* lists the changes of one or more writes, and follows their chunks. It is stored in one or more records. Each
 //! record has one byte that says whether it is the commit's last, and then its part of the list.
 //!
-//! A commit counts if and only if all its records and all its chunks are whole, and every commit before it counts. Only
-//! the last batch of the WAL can lack any of them, because the WAL refuses to open after other damage.
+//! The commits count up to the last one that is whole, follows only whole ones, and leaves no entry with a torn chunk.
+//! An opening is refused if a durable commit does not count, or if an entry needs a damaged chunk. Other damage is harmless.
 
 use crate::Error;
 use crate::batch::GroupChange;
-use crate::table::{Effect, GroupTable};
-use serde::Serialize;
-use std::ops::Range;
+use crate::table::{Group, GroupTable};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use tidelog_io::Io;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordKind};
-use tidelog_wal::{LostEntries, Replay};
+use tidelog_wal::{LostEntries, Replay, Wal};
 
 pub(crate) const JOURNAL: PartitionId = PartitionId(0);
 /// The kind of the journal's records. The WAL reserves space for it, so that a purge can be committed on a full disk.
@@ -36,8 +37,33 @@ pub(crate) fn record(rest: &[u8], out: &mut Vec<u8>) -> usize {
     taken
 }
 
+/// Joins consecutive records to commits.
+#[derive(Default)]
+pub(crate) struct CommitReader(Vec<u8>);
+
+impl CommitReader {
+    /// Returns the changes of a commit with its last record. The error tells why the record is invalid.
+    pub(crate) fn take(&mut self, record: &[u8]) -> Result<Option<Vec<(u64, GroupChange)>>, String> {
+        let Some((&flag @ (MORE | LAST), part)) = record.split_first() else {
+            return Err("its first byte is unknown".into());
+        };
+        self.0.extend_from_slice(part);
+        if flag == MORE {
+            return Ok(None);
+        }
+        let (commit, mut changes) = (std::mem::take(&mut self.0), Vec::new());
+        let mut rest = commit.as_slice();
+        while !rest.is_empty() {
+            let change;
+            (change, rest) = postcard::take_from_bytes(rest).map_err(|error| error.to_string())?;
+            changes.push(change);
+        }
+        Ok(Some(changes))
+    }
+}
+
 /// The state after a commit.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CommittedState {
     /// The index of the commit's last record.
     pub(crate) record: u64,
@@ -48,75 +74,127 @@ impl CommittedState {
     /// Encodes a partition's state for a checkpoint. Only the journal has one.
     pub(crate) fn save(&self, partition: PartitionId, out: &mut Vec<u8>) {
         if partition == JOURNAL {
-            encode(&(self.record, &self.table), out);
+            encode(self, out);
         }
     }
 
-    fn load(bytes: &[u8]) -> Result<CommittedState, Error> {
-        let (record, table) = postcard::from_bytes(bytes)
-            .map_err(|error| Error::damaged(format!("the table of groups in the checkpoint: {error}")))?;
-        Ok(CommittedState { record, table })
+    /// The state in a checkpoint, or the empty one.
+    pub(crate) fn load(saved: Option<&[u8]>) -> Result<CommittedState, Error> {
+        saved
+            .map_or(Ok(CommittedState::default()), postcard::from_bytes)
+            .map_err(|error| Error::damaged(format!("the table of groups in the checkpoint: {error}")))
     }
 }
 
 /// The journal since the checkpoint, as an opening finds it.
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
+    /// A record that is known to have been durable.
+    known_end: u64,
+    /// The state at the last clean close.
+    closed: Option<CommittedState>,
     checkpoint: Option<Vec<u8>>,
     /// The whole records, with their indexes.
     records: Vec<(u64, Vec<u8>)>,
-    /// The chunks that a torn write has left without bytes.
-    torn: Vec<(PartitionId, Range<u64>)>,
+    /// The records and chunks without bytes. A torn write can explain the suspect ones.
+    lost: BTreeMap<PartitionId, Vec<LostEntries>>,
+    verdict: Option<Result<CommittedState, Error>>,
 }
 
 impl Journal {
-    /// Returns the state after the last commit that counts.
-    pub(crate) fn finish(self) -> Result<CommittedState, Error> {
-        let mut state =
-            self.checkpoint.as_deref().map_or(Ok(CommittedState::default()), CommittedState::load)?;
+    pub(crate) fn new(known_end: u64, closed: Option<CommittedState>) -> Journal {
+        Journal { known_end, closed, ..Journal::default() }
+    }
+
+    /// Opens the WAL, and returns it with its state. A WAL that lacks needed bytes is left as it is.
+    pub(crate) fn open(
+        mut self,
+        io: &mut dyn Io,
+        settings: tidelog_wal::Options,
+    ) -> Result<(Wal, CommittedState), Error> {
+        let dir = settings.dir.clone();
+        let opened = Wal::open(io, settings, &mut self);
+        let locate = |error: Error| Error::damaged(format!("{}: {}", dir.display(), error.into_reason()));
+        let state = self.verdict.transpose().map_err(locate)?;
+        Ok((opened.map_err(Error::of_opening)?.0, state.expect("an opening asks for the verdict")))
+    }
+
+    /// Like [`Self::last_state`], but also fails if an entry needs a lost chunk.
+    pub(crate) fn judge(&self) -> Result<CommittedState, Error> {
+        let state = self.last_state()?;
+        let damaged =
+            state.table.groups().filter_map(|(id, group)| Some((id, self.lost_entry(group, |_| true)?)));
+        match damaged.min() {
+            Some((group, index)) => {
+                Err(Error::damaged(format!("group {group}, index {index}: the entry is not whole")))
+            }
+            None => Ok(state),
+        }
+    }
+
+    /// Returns the state after the last commit that counts. Fails if a durable commit is lost.
+    pub(crate) fn last_state(&self) -> Result<CommittedState, Error> {
+        let mut state = CommittedState::load(self.checkpoint.as_deref())?;
+        let found = self.lost_of(JOURNAL).map(|lost| lost.last.0).chain(self.records.last().map(|it| it.0));
+        let found = found.fold(state.record, u64::max);
+        if let Some(closed) = self.closed.as_ref().filter(|closed| closed.record > state.record) {
+            state = closed.clone();
+        }
+        let known = self.known_end.max(state.record);
+        if found < known {
+            return Err(Error::damaged(format!(
+                "its end is lost: the journal has {found} of {known} records"
+            )));
+        }
         // A torn commit shows only while it is applied, so a trial finds the end first.
-        let end = if self.torn.is_empty() { u64::MAX } else { self.replay(&mut state.clone(), u64::MAX)? };
+        let end = if self.lost.is_empty() { u64::MAX } else { self.replay(&mut state.clone(), u64::MAX)? };
         self.replay(&mut state, end)?;
+        let damaged = self.lost_of(JOURNAL).filter(|lost| !lost.suspect).map(|lost| lost.last.0);
+        if state.record < damaged.fold(known, u64::max) {
+            return Err(Error::damaged(format!(
+                "the commit after record {} of the journal is not whole",
+                state.record
+            )));
+        }
         Ok(state)
     }
 
-    /// Applies the commits up to the record `end`, and stops within the first one that has a torn chunk. Returns the last
-    /// record of the last commit that counts.
+    /// Applies the whole commits up to the record `end`. Returns the last record of the last one that counts.
     fn replay(&self, state: &mut CommittedState, end: u64) -> Result<u64, Error> {
-        let mut commit = Vec::new();
-        for (expected, (index, record)) in (state.record + 1..=end).zip(&self.records) {
+        let (mut reader, mut torn_groups, mut counted) =
+            (CommitReader::default(), BTreeSet::new(), state.record);
+        let later = self.records.iter().skip(self.records.partition_point(|(index, _)| *index <= counted));
+        for (expected, (index, record)) in (state.record + 1..=end).zip(later) {
             if *index != expected {
                 break;
             }
-            let invalid = |why: &dyn ToString| {
-                Error::damaged(format!("record {index} of the journal is invalid: {}", why.to_string()))
-            };
-            let Some((&flag @ (MORE | LAST), part)) = record.split_first() else {
-                return Err(invalid(&"its first byte is unknown"));
-            };
-            commit.extend_from_slice(part);
-            if flag == MORE {
-                continue;
+            let invalid = |why| Error::damaged(format!("record {index} of the journal is invalid: {why}"));
+            let Some(changes) = reader.take(record).map_err(invalid)? else { continue };
+            state.table.check(&changes).map_err(|error| invalid(error.to_string()))?;
+            for (id, change) in &changes {
+                state.table.apply(*id, change);
+                match state.table.group(*id).and_then(|group| self.lost_entry(group, |lost| lost.suspect)) {
+                    Some(_) => torn_groups.insert(*id),
+                    None => torn_groups.remove(id),
+                };
             }
-            let mut rest = commit.as_slice();
-            while !rest.is_empty() {
-                let change: (u64, GroupChange);
-                (change, rest) = postcard::take_from_bytes(rest).map_err(|error| invalid(&error))?;
-                state.table.check(std::slice::from_ref(&change)).map_err(|error| invalid(&error))?;
-                if self.is_torn(state.table.apply(change.0, &change.1)) {
-                    return Ok(state.record);
-                }
-            }
-            commit.clear();
             state.record = *index;
+            if torn_groups.is_empty() {
+                counted = *index;
+            }
         }
-        Ok(state.record)
+        Ok(counted)
     }
 
-    fn is_torn(&self, effect: Effect) -> bool {
-        let Effect::Placed(partition, extent) = effect else { return false };
-        let overlaps = |torn: &Range<u64>| torn.start < extent.end_chunk() && extent.chunk < torn.end;
-        self.torn.iter().any(|(of, torn)| *of == partition && overlaps(torn))
+    /// The first entry of the group that needs one of the selected lost chunks.
+    fn lost_entry(&self, group: &Group, selects: fn(&&LostEntries) -> bool) -> Option<u64> {
+        self.lost_of(group.partition())
+            .filter(selects)
+            .find_map(|lost| group.entry_in(&(lost.first.0..lost.last.0 + 1)))
+    }
+
+    fn lost_of(&self, partition: PartitionId) -> impl Iterator<Item = &LostEntries> {
+        self.lost.get(&partition).into_iter().flatten()
     }
 }
 
@@ -138,14 +216,18 @@ impl Replay for Journal {
         if partition == JOURNAL {
             self.records.retain(|(index, _)| *index <= keep.index.0);
         }
-        self.torn.retain(|(of, torn)| *of != partition || torn.start <= keep.index.0);
+        if let Some(runs) = self.lost.get_mut(&partition) {
+            runs.retain(|lost| lost.first <= keep.index);
+            runs.iter_mut().for_each(|lost| lost.last = lost.last.min(keep.index));
+        }
     }
 
-    /// A torn record of the journal needs no note, because it leaves a gap in `records`.
     fn damaged(&mut self, partition: PartitionId, lost: LostEntries) {
-        if partition != JOURNAL {
-            self.torn.push((partition, lost.first.0..lost.last.0 + 1));
-        }
+        self.lost.entry(partition).or_default().push(lost);
+    }
+
+    fn accepts(&mut self) -> bool {
+        self.verdict.insert(self.judge()).is_ok()
     }
 
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
@@ -182,7 +264,7 @@ mod tests {
         state.save(JOURNAL, &mut saved);
         assert_eq!(saved, [1, 2, 0xc2, 2, 1, 9, 1, 6, 6, 6, 7, 1, 6, 1, 3, 2, 1, 1, b'k', 1, b'v']);
         let journal = Journal { records: vec![(1, expected.to_vec())], ..Journal::default() };
-        assert_eq!(journal.finish().unwrap().table, CommittedState::load(&saved).unwrap().table);
+        assert_eq!(journal.judge().unwrap().table, CommittedState::load(Some(&saved)).unwrap().table);
     }
 
     #[test]
@@ -190,7 +272,7 @@ mod tests {
         let gap = [1, 9, 0, 5, 1, 1, 9, 0, 7, 1, 1];
         for record in [&[][..], &[2], &[1, 9], &[1, 9, 6], &gap] {
             let journal = Journal { records: vec![(1, record.to_vec())], ..Journal::default() };
-            assert!(matches!(journal.finish(), Err(Error::Damaged { .. })), "{record:?}");
+            assert!(matches!(journal.judge(), Err(Error::Damaged { .. })), "{record:?}");
         }
     }
 }

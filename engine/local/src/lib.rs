@@ -9,7 +9,7 @@
 //! # let dir = temporary.path().join("log");
 //! let mut options = Options::new(dir);
 //! options.segment_bytes = 1 << 20; // small files for a small log
-//! let log = LocalLog::open(options)?;
+//! let log = LocalLog::open(options.clone())?;
 //!
 //! let mut batch = Batch::new();
 //! batch.put(7, "vote", "node 2").append(7, 0, ["first", "second"]);
@@ -17,32 +17,43 @@
 //! assert_eq!(log.read(7, 0..2, usize::MAX).wait()?, ["first", "second"]); // readable at once
 //! durable.wait()?; // or `.await`, or `.then(callback)`
 //! assert_eq!(log.bounds(7)?, 0..2);
+//!
+//! // A new leader replaces the second entry, and a snapshot covers the first.
+//! let mut batch = Batch::new();
+//! batch.truncate_from(7, 1).append(7, 1, ["other"]).purge_to(7, 1);
+//! log.write(batch)?.wait()?;
+//! log.close()?;
+//!
+//! // After a restart, ask the log what it has.
+//! let log = LocalLog::open(options)?;
+//! assert_eq!(log.groups()?, [7]);
+//! assert_eq!(log.get(7, "vote")?, Some(b"node 2".to_vec()));
+//! assert_eq!(log.scan(7, "")?.len(), 1); // all its keys
+//! assert_eq!(log.read(7, log.bounds(7)?, usize::MAX).wait()?, ["other"]);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
+//!
+//! This crate is the only dependency that you need. It works without a runtime, and with any.
+//!
+//! | To | See |
+//! |---|---|
+//! | handle an error | [`Error::is_retryable`] |
+//! | watch the log, and choose the groups to purge | [`usage`] |
+//! | save a damaged log | [`salvage`] |
 //!
 //! # Guarantees
 //! - Writes have one order, and become durable in it. After a crash the log has a prefix of them, which includes every
 //!   write that was reported durable.
 //! - A write is there whole or not at all, whatever its size and its number of groups.
 //! - A failed write or sync is final. Every later call fails until the log is opened again.
-//! - Damage is an error of the opening or of a read. `docs/guarantees.md` names the exceptions.
+//! - Damage to needed data is an error of the opening or of a read. So is an end that is lost after a clean close.
+//!   `docs/guarantees.md` names the exceptions.
 //! - A batch that [`LocalLog::write`] refuses has changed nothing.
 //!
-//! # The modules, from the bottom up
-//! | Module | Content |
-//! |---|---|
-//! | `batch`, `error`, `options` | the types of the interface |
-//! | `table` | the groups, and where their entries lie in the WAL |
-//! | `journal`, `identity` | the commit records and their replay; the name of the directory |
-//! | `recent`, `front` | the state that callers share with the log's thread |
-//! | `committer`, `reader` | writes into the WAL; reads from it |
-//! | `outbox`, `log_core` | the WAL's operations; the steps of a turn |
-//! | `shared`, `driver` | the turn of a waiting caller; the turn of the log's thread |
-//! | `handle` | [`LocalLog`] and its futures |
-//!
-//! `docs/design/local-log.md` gives the reasons.
+//! `docs/design/local-log.md` gives the reasons, and a map of the source.
 
 mod batch;
+mod closing;
 mod committer;
 mod driver;
 mod error;
@@ -55,15 +66,22 @@ mod options;
 mod outbox;
 mod reader;
 mod recent;
+pub mod salvage;
 mod shared;
 mod space;
 mod table;
+pub mod usage;
 
 pub use batch::Batch;
 pub use bytes::Bytes;
 pub use error::Error;
 pub use handle::{Durable, LocalLog, Reading};
-pub use options::{METADATA_BYTES_MAX, Options, READS_MAX};
+pub use options::Options;
+
+/// The fixed limits of a log.
+pub mod limits {
+    pub use crate::options::{METADATA_BYTES_MAX, READS_MAX};
+}
 
 /// A log on any back-end and without a thread, for tests in the simulator. It is not a stable interface.
 #[doc(hidden)]

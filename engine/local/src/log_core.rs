@@ -1,6 +1,7 @@
 //! The core: the WAL, and the steps of a turn before and after its I/O. No step waits, and any thread may take them.
 
 use crate::Error;
+use crate::closing::ClosingState;
 use crate::committer::Committer;
 use crate::front::{DriverWork, Front, WriteWaiter};
 use crate::outbox::Outbox;
@@ -192,6 +193,12 @@ impl LogCore {
             }
         }
         self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    /// The state of a log that [is done](Self::is_done).
+    pub(crate) fn closing_state(&self, store: u64) -> ClosingState {
+        let state = self.committer.between_commits().expect("a log that is done has no open commit");
+        ClosingState::new(store, state.clone(), &self.wal)
     }
 
     /// Closes the WAL with a checkpoint. This waits for the writes in flight, which must end before the directory is unlocked.

@@ -1,6 +1,6 @@
 //! The state that callers share with the log's thread, and the turn of a caller.
 //!
-//! A caller never waits for the core or the seat. It leaves whatever it cannot do at once to the log's thread, and wakes
+//! A writer never waits for the core or the seat. It leaves whatever it cannot do at once to the log's thread, and wakes
 //! that. Nobody holds the core during I/O.
 
 use crate::Error;
@@ -9,6 +9,7 @@ use crate::log_core::LogCore;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, PoisonError, TryLockError};
 use tidelog_io::{Completion, Io};
+use tidelog_wal::Wal;
 
 const PANICKED: &str = "a caller has panicked in its turn";
 
@@ -62,6 +63,16 @@ impl SharedLog {
         let core = core.as_mut().filter(|core| core.outbox.is_shared() && !core.has_reports())?;
         core.outbox.advance(tidelog_io::clock());
         step(core)
+    }
+
+    /// Looks at the WAL between two steps of a turn.
+    pub(crate) fn look_at_wal<T>(&self, look: impl FnOnce(&mut Wal) -> T) -> Result<T, Error> {
+        // A callback runs while its thread has the core.
+        let mut core = match self.front.is_own_thread() {
+            true => self.core.try_lock().map_err(|_| Error::OwnThread)?,
+            false => self.core.lock().map_err(|_| Error::failed(PANICKED))?,
+        };
+        core.as_mut().map(|core| look(&mut core.wal)).ok_or_else(|| self.front.end_reason())
     }
 
     // The calls of the log's thread.

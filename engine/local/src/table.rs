@@ -12,7 +12,7 @@ use crate::batch::GroupChange;
 use crate::options::METADATA_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
+use std::ops::{Bound, Range};
 use tidelog_types::{FixedMap, PartitionId};
 
 /// The bytes that a group counts against [`METADATA_BYTES_MAX`].
@@ -88,6 +88,10 @@ impl GroupTable {
     /// The groups, in no particular order.
     pub(crate) fn groups(&self) -> impl Iterator<Item = (u64, &Group)> {
         self.groups.iter().map(|(id, group)| (*id, group))
+    }
+
+    pub(crate) const fn metadata_bytes(&self) -> usize {
+        self.metadata_bytes
     }
 
     /// Whether a group has this partition, or once had it.
@@ -189,6 +193,24 @@ impl Group {
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&[u8]> {
         self.keys.get(key).map(Vec::as_slice)
+    }
+
+    /// The keys that begin with `prefix`, and their values, in ascending order.
+    pub(crate) fn scan(&self, prefix: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let rest = self.keys.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded));
+        rest.map(|(key, value)| (key.as_slice(), value.as_slice()))
+            .take_while(move |(key, _)| key.starts_with(prefix))
+    }
+
+    pub(crate) const fn purged(&self) -> u64 {
+        self.bounds.purged
+    }
+
+    /// The first entry that needs one of these chunks.
+    pub(crate) fn entry_in(&self, chunks: &Range<u64>) -> Option<u64> {
+        let extent = self.extents.get(self.extents.partition_point(|it| it.end_chunk() <= chunks.start))?;
+        (extent.chunk < chunks.end)
+            .then(|| extent.first + chunks.start.saturating_sub(extent.chunk) / extent.chunks)
     }
 
     /// The first chunk that is still needed. It follows the last one if the group has no entries.

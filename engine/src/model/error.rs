@@ -156,6 +156,7 @@ impl From<&OpenError> for RecoveryReason {
             | OpenError::Checkpoint { .. }
             | OpenError::Damaged(_)
             | OpenError::Lost { .. }
+            | OpenError::Refused { .. }
             | OpenError::Inconsistent { .. } => RecoveryReason::Damaged,
         }
     }

@@ -265,6 +265,12 @@ pub enum OpenError {
         /// The directory.
         dir: PathBuf,
     },
+    /// The caller does not [accept](crate::Replay::accepts) what was replayed.
+    #[error("the WAL in {} lacks data that its owner needs", dir.display())]
+    Refused {
+        /// The directory.
+        dir: PathBuf,
+    },
     /// The WAL was rolled back to an older state.
     #[error("the WAL in {} is an older state of itself: it ends with epoch {found}, and the directory's identity knows of epoch {known}. Its newest segments were removed, or an older copy was put in its place. It lacks what the node has confirmed since, so it must not vote. Bring the newest state back", dir.display())]
     Older {

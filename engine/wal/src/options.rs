@@ -69,9 +69,6 @@ pub struct Options {
     /// An epoch that the WAL is known to have begun, or 0 if there may be none yet. A WAL without that epoch is
     /// refused, because it has lost the epoch or was replaced by an older copy.
     pub epoch_min: u64,
-    /// Whether an opening ends at a damaged batch that was proven durable, and leaves the files as they are. A caller
-    /// without peers cannot repair such a batch. Its replay then hears only of losses that a torn write can explain.
-    pub refuses_damage: bool,
 }
 
 impl Options {
@@ -98,7 +95,6 @@ impl Options {
             scrub_every: Duration::from_secs(24 * 3600),
             skip_eras: 0,
             epoch_min: 0,
-            refuses_damage: false,
         }
     }
 

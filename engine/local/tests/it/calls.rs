@@ -2,7 +2,8 @@
 
 use crate::rig::{NODE, Rig, Step, seeds};
 use std::time::Duration;
-use tidelog_local::{Batch, Error, METADATA_BYTES_MAX, READS_MAX};
+use tidelog_local::limits::{METADATA_BYTES_MAX, READS_MAX};
+use tidelog_local::{Batch, Error};
 
 #[test]
 fn every_write_is_readable_on_return() {

@@ -6,4 +6,6 @@ mod hand_over;
 mod kernel;
 mod power;
 mod rig;
+mod salvage;
 mod space;
+mod usage;

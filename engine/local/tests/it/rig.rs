@@ -42,8 +42,8 @@ pub(crate) enum Step {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Group {
     purged: u64,
-    entries: BTreeMap<u64, Bytes>,
-    keys: BTreeMap<&'static str, Bytes>,
+    pub(crate) entries: BTreeMap<u64, Bytes>,
+    pub(crate) keys: BTreeMap<&'static str, Bytes>,
 }
 
 impl Group {
@@ -120,6 +120,13 @@ impl Rig {
 
     pub(crate) fn kill(&mut self) {
         self.open = None;
+    }
+
+    /// Closes the log cleanly, and cuts the power.
+    pub(crate) fn close(&mut self) {
+        assert_eq!(self.log().close(), Err(Error::OwnThread));
+        while self.turn() {}
+        self.cut_power();
     }
 
     pub(crate) fn cut_power(&mut self) {
@@ -303,11 +310,16 @@ impl Rig {
 
     /// Flips a bit of each copy of `bytes` on the disk.
     pub(crate) fn damage(&self, bytes: &[u8]) {
+        self.damage_near(bytes, |at| at);
+    }
+
+    /// Flips a bit at the `place` for the offset of each copy of `bytes`.
+    pub(crate) fn damage_near(&self, bytes: &[u8], place: fn(u64) -> u64) {
         let mut copies = 0;
         for path in self.segments() {
             let content = self.world.read_raw(NODE, &path).unwrap();
             for (at, _) in content.windows(bytes.len()).enumerate().filter(|(_, window)| *window == bytes) {
-                copies += usize::from(self.world.flip(NODE, &path, at as u64));
+                copies += usize::from(self.world.flip(NODE, &path, place(at as u64)));
             }
         }
         assert!(copies > 0, "the bytes are on the disk");

@@ -200,7 +200,6 @@ pub(crate) fn wal_options(
         scrub_every: options.scrub.every,
         skip_eras: identity.skip_eras.into(),
         epoch_min: identity.wal_epoch.into(),
-        refuses_damage: false,
     }
 }
 

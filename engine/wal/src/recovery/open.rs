@@ -219,6 +219,9 @@ impl WalOpener<'_, '_> {
         let mut judged = ScanResult::default();
         let ScannedDirectory { directory, sources, chain, newest, invalid, unknown } =
             self.read(disk, &mut judged)?;
+        if !self.replay.accepts() {
+            return Err(OpenError::Refused { dir });
+        }
         // From here on files change. Leftovers are removed first, because they may be what fills the disk.
         let summaries = self.adopt_unlisted(disk, &directory, judged.end, &mut judged.state.files)?;
         for path in directory.unfinished.iter().chain(&summaries) {
@@ -402,8 +405,8 @@ impl WalOpener<'_, '_> {
                         };
                         // A batch that cannot be told from a torn write counts as damaged: its entries keep their
                         // places, but cannot be read.
-                        let accepts_without_spare = finding.verdict == Verdict::Suspect
-                            || finding.verdict == Verdict::Damaged && !self.options.refuses_damage;
+                        let accepts_without_spare =
+                            finding.verdict == Verdict::Suspect || finding.verdict == Verdict::Damaged;
                         if let Some((end, _)) = evidence.end.filter(|_| finding.verdict != Verdict::Torn) {
                             judged.state.files.set_written(end);
                         }

@@ -64,4 +64,9 @@ pub trait Replay {
     fn snapshot_mark(&mut self, partition: PartitionId, covered: Position) {
         let _ = (partition, covered);
     }
+    /// Whether the opening may go on. It asks once, after the last record and before it changes the WAL. Its rewrite can
+    /// turn damaged entries into suspect ones, so a caller without peers must refuse here if it needs them.
+    fn accepts(&mut self) -> bool {
+        true
+    }
 }
