@@ -8,6 +8,7 @@ mod entries;
 mod headers;
 mod look;
 mod repair;
+mod salvage;
 mod selection;
 mod verify;
 
@@ -53,12 +54,14 @@ no longer needed.\n\nThe node may run. The batch that it is writing then looks l
   tidelog wal repair data/n1
   tidelog wal repair data/n1 --apply
   tidelog wal repair data/n1 --apply --backup /var/tmp
+  tidelog wal repair app/log --apply --into app/salvaged
 
 Without --apply nothing is changed. With --apply the node must be stopped, and each file is copied before it is changed. \
 The command restores damaged segment headers from their second copies, and removes files that are not part of the WAL. A \
 torn or suspect tail is left to the next start, where each partition decides by its own voters.\n\n\
 It never removes an entry that may be committed. Damaged entries are fetched from the other replicas when the node runs. \
-Exit code 1 if damage is left.")]
+Exit code 1 if damage is left.\n\n\
+For a closed LocalLog, the command lists what each group would lose. --apply --into copies the rest into a new log.")]
     Repair(RepairArgs),
     /// Compare the logs of two nodes, and report where a partition differs and whether that is an error
     #[command(after_help = "Examples:
@@ -96,7 +99,7 @@ pub(crate) struct VerifyArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RepairArgs {
-    /// Data directory of the node
+    /// Data directory of the node, or directory of a local log
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// Repair, instead of only listing what would be done; the node must be stopped
@@ -105,6 +108,9 @@ pub(crate) struct RepairArgs {
     /// Directory for copies of the changed files. Default: the data directory itself
     #[arg(long, value_name = "DIR", requires = "apply")]
     backup: Option<PathBuf>,
+    /// New directory for what is left of a local log
+    #[arg(long, value_name = "DIR", requires = "apply", conflicts_with = "backup")]
+    into: Option<PathBuf>,
     #[command(flatten)]
     output: OutputArgs,
 }

@@ -593,3 +593,29 @@ fn a_repair_wants_an_identity_and_a_stopped_node() {
     drop(lock);
     assert_eq!(repair(dir.path(), &["--apply"]).0, 0);
 }
+
+#[test]
+fn a_repair_tells_what_a_local_log_would_lose_and_salvages_the_rest() {
+    use tidelog_local::{Batch, LocalLog, Options};
+    let temporary = tempfile::tempdir().expect("a directory");
+    let (dir, new) = (temporary.path().join("log"), temporary.path().join("new"));
+    let (mut options, mut batch) = (Options::new(&dir), Batch::new());
+    options.segment_bytes = 256 << 10;
+    batch.append(1, 0, ["first", "<damaged>", "third"]).append(2, 0, ["whole"]);
+    LocalLog::open(options).and_then(|log| log.write(batch)?.wait()).expect("a write");
+    assert_eq!(repair(&dir, &[]).1["outcome"], "sound");
+
+    let segment = dir.join("0000000000000000.wal");
+    let mut bytes = std::fs::read(&segment).expect("a segment");
+    let at = bytes.windows(9).position(|window| window == b"<damaged>").expect("the entry");
+    bytes[at] ^= 1;
+    std::fs::write(&segment, bytes).expect("a segment");
+    let (code, stdout, _) = tidelog(&["wal", "repair", name(&dir)]);
+    assert!(code == 1 && stdout.contains("group 1: keeps entries 0 to 0; loses entries 1 to 2"), "{stdout}");
+    assert!(tidelog(&["wal", "repair", name(&dir), "--apply"]).2.contains("--into"));
+
+    let (code, report) = repair(&dir, &["--apply", "--into", name(&new)]);
+    assert_eq!((code, &report["outcome"]), (0, &"salvaged".into()), "{report}");
+    let log = LocalLog::open(Options::new(new)).expect("the new log");
+    assert_eq!((log.bounds(1), log.bounds(2)), (Ok(0..1), Ok(0..1)));
+}

@@ -14,7 +14,9 @@
 use super::backup::{Backup, list};
 use super::headers::{BadCopy, bad_copies, rewrite};
 use super::look::{Inspection, is_damage, look};
-use super::{RepairArgs, cannot_read, damaged_copy, identity_of_wal, inspect_options, logs, open_io};
+use super::{
+    RepairArgs, cannot_read, damaged_copy, identity_of_wal, inspect_options, logs, open_io, salvage,
+};
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer};
 use serde::Serialize;
@@ -28,6 +30,12 @@ use tidelog_wal::inspect::InspectOptions;
 pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
     let mut io = open_io()?;
     let io = io.as_mut();
+    if salvage::is_local_log(&super::list(io, &args.dir)?) {
+        return salvage::run(args);
+    }
+    if args.into.is_some() {
+        return Err(Failure::usage("--into is only for a local log").advise("a node is repaired in place"));
+    }
     let dirs = logs(io, std::slice::from_ref(&args.dir))?;
     // A shard's own directory may be named: the identity and the lock are beside it.
     let data_dir = match dirs.first() {

@@ -1,0 +1,113 @@
+//! `tidelog wal repair` for the directory of a `LocalLog`: reports what each group would lose, and copies the rest into a
+//! new log on request. The damaged log is never changed.
+
+use super::RepairArgs;
+use crate::failure::{Exit, Failure};
+use crate::output::{Output, Printer};
+use serde::Serialize;
+use std::ops::Range;
+use tidelog_local::salvage::{self, GroupReport, Report};
+
+const OUTDATED: &str = "  writes of unknown content may be lost: ANY group may have older keys (a vote), have removed entries again, lack entries, or be missing";
+const RAFT: &str = "  a Raft member that has lost anything must join its group again as a new member";
+
+/// Whether these are the files of a local log. One that has lost its identity still has its lock beside its segments.
+pub(super) fn is_local_log(names: &[String]) -> bool {
+    let has = |fits: fn(&String) -> bool| names.iter().any(fits);
+    has(|name| name.starts_with("local-1-"))
+        || has(|name| name == "LOCK") && has(|name| name.ends_with(".wal"))
+}
+
+pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
+    if args.apply && args.into.is_none() {
+        return Err(Failure::usage("a local log is salvaged into a new directory").advise("add --into DIR"));
+    }
+    crate::owner::become_owner_of(&args.dir)?;
+    let report = match &args.into {
+        Some(into) => salvage::copy(&args.dir, into),
+        None => salvage::survey(&args.dir),
+    };
+    let (output, mut printer) = (SalvageOutput::of(args, report.map_err(Failure::failed)?), Printer::new());
+    match args.output.output {
+        Output::Json => printer.object(&output)?,
+        Output::Text => output.lines().into_iter().try_for_each(|line| printer.line(line))?,
+    }
+    printer.flush()?;
+    Ok(if output.outcome == "damaged" { Exit::Failed } else { Exit::Done })
+}
+
+/// A [`Report`], as it is printed.
+#[derive(Serialize)]
+struct SalvageOutput {
+    dir: String,
+    /// `sound`, `damaged` or `salvaged`.
+    outcome: &'static str,
+    into: Option<String>,
+    lossless: bool,
+    refusal: Option<String>,
+    may_be_outdated: bool,
+    groups: Vec<SalvagedGroup>,
+}
+
+#[derive(Serialize)]
+struct SalvagedGroup {
+    group: u64,
+    kept: Range<u64>,
+    lost: Range<u64>,
+    outdated_keys: Vec<String>,
+    undoes_removal: bool,
+}
+
+impl SalvageOutput {
+    fn of(args: &RepairArgs, report: Report) -> SalvageOutput {
+        let lossless = report.is_lossless();
+        SalvageOutput {
+            dir: args.dir.display().to_string(),
+            outcome: match args.into {
+                Some(_) => "salvaged",
+                None if lossless && report.refusal.is_none() => "sound",
+                None => "damaged",
+            },
+            into: args.into.as_ref().map(|into| into.display().to_string()),
+            lossless,
+            refusal: report.refusal,
+            may_be_outdated: report.may_be_outdated,
+            groups: report.groups.into_iter().map(SalvagedGroup::of).collect(),
+        }
+    }
+
+    fn lines(&self) -> Vec<String> {
+        if self.outcome == "sound" {
+            return vec![format!("{}: the log opens, and a salvage would lose nothing", self.dir)];
+        }
+        let mut lines = vec![format!("{}: {}", self.dir, self.outcome)];
+        lines.extend(self.refusal.iter().map(|why| format!("  it does not open: {why}")));
+        lines.extend(self.groups.iter().map(SalvagedGroup::line));
+        lines.extend(self.may_be_outdated.then(|| OUTDATED.to_owned()));
+        lines.push(if self.lossless { "  nothing is lost" } else { RAFT }.to_owned());
+        lines.push(match &self.into {
+            Some(into) => format!("  next: let the program use {into}. The old log is unchanged"),
+            None => "  next: --apply --into DIR copies what is kept into a new log".to_owned(),
+        });
+        lines
+    }
+}
+
+impl SalvagedGroup {
+    fn of((group, report): (u64, GroupReport)) -> SalvagedGroup {
+        let GroupReport { kept, lost, outdated_keys, undoes_removal, .. } = report;
+        let outdated_keys = outdated_keys.iter().map(|key| key.escape_ascii().to_string()).collect();
+        SalvagedGroup { group, kept, lost, outdated_keys, undoes_removal }
+    }
+
+    fn line(&self) -> String {
+        let entries = |range: &Range<u64>| {
+            (!range.is_empty()).then(|| format!("entries {} to {}", range.start, range.end - 1))
+        };
+        let mut parts = vec![format!("keeps {}", entries(&self.kept).as_deref().unwrap_or("no entries"))];
+        parts.extend(entries(&self.lost).map(|lost| format!("loses {lost}")));
+        parts.extend(self.outdated_keys.iter().map(|key| format!("loses a change of the key \"{key}\"")));
+        parts.extend(self.undoes_removal.then(|| "loses a truncation, a purge or a drop".to_owned()));
+        format!("  group {}: {}", self.group, parts.join("; "))
+    }
+}
