@@ -29,12 +29,10 @@ impl Nodes {
         };
         let mut failure = RemotePartition::core(client).bad_answer();
         for asking in [&client.with_timeout(PATIENCE), client] {
-            let asked = routes.hosts.iter().map(async |host| {
-                Ok((
-                    asking.status_from(Target::Node(host.node), PartitionId::CORE).await,
-                    monotonic_ms(client),
-                ))
-            });
+            let asked = routes
+                .hosts
+                .iter()
+                .map(async |host| Ok((asking.status(Target::Node(host.node)).await, monotonic_ms(client))));
             let (mut up, mut leads) = (BTreeMap::new(), Vec::new());
             for (status, at) in each(REQUESTS_MAX, asked).await? {
                 match status {

@@ -112,9 +112,12 @@ impl Rehearsal {
         }
         let room = |node| {
             let status = nodes.up.get(&node)?;
-            let percent = status.disk_free_bytes?.saturating_add(status.disk_log_bytes) / 100;
-            let used =
-                status.disk_used_percent.map_or(status.disk_log_bytes, |used| percent * u64::from(used));
+            // The free and the used space are seconds old, and only the length of the WALs is of this moment.
+            let total = map.nodes().disk(node).map_or(u64::MAX, |disk| disk.report.usage.total_bytes);
+            let percent = status.disk_free_bytes?.saturating_add(status.disk_log_bytes).min(total) / 100;
+            let garbage = status.reports.iter().map(|report| report.storage.garbage_bytes).sum();
+            let counted = percent * u64::from(status.disk_used_percent.unwrap_or(0));
+            let used = status.disk_log_bytes.saturating_sub(garbage).max(counted);
             Some((percent * u64::from(map.settings().disk_high_percent)).saturating_sub(used))
         };
         let spaces = needs.into_iter().map(|(node, needed_bytes)| NodeSpace {
