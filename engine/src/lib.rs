@@ -52,8 +52,9 @@
 //! # let orders = engine.cluster().open_log("default").wait()?.partition(0);
 //! orders.append("two apples").wait()?;
 //! let from = orders.cursor("billing").wait()?.unwrap_or_default();
-//! for record in orders.tail(from).into_iter().take(1) {
-//!     orders.set_cursor("billing", record?.end()).wait()?;
+//! for event in orders.tail(from) {
+//!     let tidelog::reads::TailEvent::Record(record) = event? else { break }; // it has caught up
+//!     orders.set_cursor("billing", record.end()).wait()?;
 //! }
 //! assert_eq!(orders.cursor("billing").wait()?, Some(tidelog::Offset(1)));
 //! # Ok::<(), Box<dyn std::error::Error>>(())

@@ -39,7 +39,7 @@ impl DiskWatch {
                     oldest_ms = oldest.as_millis() as u64,
                     "the disk has stalled: it reports no error, and does not complete the oldest write. Partitions that this node leads are transferred to nodes with healthy disks"
                 );
-                events.publish(crate::embedded::Event::DiskStalled { oldest });
+                events.publish(crate::mailbox::events::Event::DiskStalled { oldest });
                 open.replicas.note_stall(self.health.disk());
             }
             Some(DiskChange::Back { stalled, behind }) => {
@@ -48,7 +48,7 @@ impl DiskWatch {
                     ranks_behind_ms = behind.as_millis() as u64,
                     "the disk takes writes again"
                 );
-                events.publish(crate::embedded::Event::DiskSteady { stalled });
+                events.publish(crate::mailbox::events::Event::DiskSteady { stalled });
             }
             None => {}
         }

@@ -57,7 +57,7 @@ impl Shard {
         self.disk.watch_space(io, self.clock.now, &mut self.state, &self.inbox.life_cycle.events);
         self.population.machines.threads.watch(self.clock.now, |&RunningCall { partition, call, .. }| {
             tracing::warn!(%partition, call, "a call of the state machine has not returned for {} s", STALLS_AFTER.as_secs());
-            self.inbox.life_cycle.events.publish(crate::embedded::Event::MachineStalled { partition, call });
+            self.inbox.life_cycle.events.publish(crate::mailbox::events::Event::MachineStalled { partition, call });
         });
         Ok(())
     }

@@ -574,7 +574,7 @@ impl Shard {
                 // Events and metrics are of the partitions that programs have handles to.
                 if id != PartitionId::CORE {
                     let events = &self.inbox.life_cycle.events;
-                    events.publish(crate::embedded::Event::Leadership {
+                    events.publish(crate::mailbox::events::Event::Leadership {
                         partition: id,
                         generation,
                         leader,

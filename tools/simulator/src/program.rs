@@ -62,9 +62,7 @@ enum ProgramAnswer {
 impl ProgramAnswer {
     fn of(result: Result<Reply, Error>) -> Result<ProgramAnswer, Violation> {
         let told = match &result {
-            Err(_) | Ok(Reply::Appended { result: Err(tidelog::NoResult::NoStateMachine), .. }) => {
-                Some(ProgramAnswer::Nothing)
-            }
+            Err(_) | Ok(Reply::Appended { result: Err(_), .. }) => Some(ProgramAnswer::Nothing),
             Ok(Reply::Appended { position, result: Ok(bytes), .. }) => {
                 Outcome::decode(bytes).map(|outcome| ProgramAnswer::Outcome(outcome, position.generation))
             }

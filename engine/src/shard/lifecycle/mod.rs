@@ -159,7 +159,7 @@ impl Shard {
             tracing::info!(waited_ms = waited.as_millis() as u64, "there was space: the WAL is open");
         }
         if !is_first {
-            self.inbox.life_cycle.events.publish(crate::embedded::Event::Reopened);
+            self.inbox.life_cycle.events.publish(crate::mailbox::events::Event::Reopened);
         }
         Ok(())
     }
@@ -200,7 +200,7 @@ impl Shard {
     pub(super) fn fail(&mut self, io: &mut dyn Io, error: &WalError) {
         let why = error.to_string();
         self.meter.failed();
-        self.inbox.life_cycle.events.publish(crate::embedded::Event::ShardFailed { why: why.clone() });
+        self.inbox.life_cycle.events.publish(crate::mailbox::events::Event::ShardFailed { why: why.clone() });
         let lacks_space = error.error.kind == IoErrorKind::NoSpace;
         if lacks_space {
             tracing::warn!(%why, "no space: nothing is acknowledged until the WAL is open again");

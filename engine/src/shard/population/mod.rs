@@ -141,7 +141,7 @@ impl Population {
             // Until now a restart would have needed the snapshot and the state.
             machine.into_iter().for_each(crate::replica::Machine::remove);
             open.snapshots.forget(id);
-            self.life_cycle.events.publish(crate::embedded::Event::Deleted { partition: id });
+            self.life_cycle.events.publish(crate::mailbox::events::Event::Deleted { partition: id });
         }
         if open.catalog.has_followed(map) || is_stopping {
             return Ok(None);
