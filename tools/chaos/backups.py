@@ -1,6 +1,6 @@
 """Backups of real nodes, in a directory or in a real server of S3."""
 
-import asyncio, base64, functools, json, os, pathlib, re, subprocess, time, urllib.request
+import asyncio, base64, functools, json, os, pathlib, re, subprocess, urllib.request
 from typing import Literal
 import tidelog
 from clients import Clients
@@ -206,12 +206,12 @@ async def pruning(rig, backups=200):
         began.append(created['began_ms'])
         await done('log', 'trim', 'wal', before=len(records) * 9 // 10)
 
-    # The outage separates the last nine backups from the others.
-    before, keep = sum(store.files().values()), int(time.time() * 1000) - (began[-10] + began[-9]) // 2
+    # The outage separates the last nine backups from the others. The one before them stays too.
+    before, keep = sum(store.files().values()), began[-1] - (began[-10] + began[-9]) // 2
     await must(tidelog.BIN, 'backup', 'prune', '--from', store.place, '--keep', f'{keep}ms')
     await must(tidelog.BIN, 'backup', 'verify', '--from', store.place, '--identity', key)
     restorable = set()
-    for number in range(backups - 8, backups + 1):
+    for number in range(backups - 9, backups + 1):
         await done('restore', backup=number, identity=key, log='wal', **{'from': store.place, 'as': f'copy-{number}'})
         found = [base64.b64decode(line['payload']) for line in await done('read', log=f'copy-{number}') if 'payload' in line]
         require(found == records[(number - 1) * 90 : number * 100], 'a kept backup has other records', number)
@@ -242,6 +242,11 @@ async def backup_reads(rig, partitions=1000, megabytes=512):
             storage = (await rig.commands.status())[0]['reports'][0]['storage']
             return not storage['is_passing'] and storage
 
+        if name == 'sorted':  # The WAL keeps its newest bytes unsorted, so those of another log take their place.
+            await succeed(rig, 'log', 'create', 'filler', timeout='30s')
+            await succeed(rig, 'append', log='filler', batch=16, timeout='60s', input=(b'f' * 65535 + b'\n') * 16 * 3 * budget)
+            await until('the end of the passes', settled)
+            await succeed(rig, 'log', 'delete', 'filler')
         storage, before = await until('the end of the passes', settled), io_bytes(node, 'read_bytes')
         (created,) = await succeed(rig, 'backup', 'create', to=f'{rig.root}/{name}')
         ratio = (io_bytes(node, 'read_bytes') - before) / (created['records'] * 1024)

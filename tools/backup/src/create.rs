@@ -29,7 +29,7 @@ use std::pin::{Pin, pin};
 use tidelog_client::Client;
 use tidelog_client::logs::{LogInfo, LogState};
 use tidelog_metadata::{Command, Core};
-use tidelog_types::{At, CursorName, PartitionId};
+use tidelog_types::{At, CursorName, Offset, PartitionId};
 
 /// The most rounds of the first three steps. Each takes in the partitions that were created during the one before.
 const ROUNDS_MAX: u32 = 4;
@@ -79,16 +79,17 @@ pub async fn create(
     interrupted: Pin<&mut dyn Future<Output = ()>>,
 ) -> Result<BackupOutcome> {
     let (recipients, rate, holds) = (&options.recipients, options.rate, &Holds::new(client));
-    let (run, new_bytes, read_at) = (Cell::default(), Cell::default(), Cell::default());
+    let (run, new_bytes) = (Cell::default(), Cell::default());
+    let read_at = Cell::new(client.cluster().backend().clock().now());
     let uploader = &Uploader { client, store, progress, recipients, rate, run, new_bytes, read_at };
     let runs = async {
-        let mut failure = Error::overtaken(store);
+        let (mut failure, starts) = (Error::overtaken(store), &mut BTreeMap::new());
         for _ in 0..RUNS_MAX {
             let (nodes, sequence) = (Nodes::ask(client).await?, Sequence::read(store).await?);
             uploader.run.set(sequence.next());
             let (earlier, copies, lost, warnings) = Default::default();
             match (Run { options, uploader, holds, nodes, sequence, earlier, copies, lost, warnings })
-                .run()
+                .run(starts)
                 .await
             {
                 Ok(Some(outcome)) => return Ok(outcome),
@@ -146,8 +147,8 @@ impl<'a> Copies<'a> {
 }
 
 impl Run<'_> {
-    /// Returns `None` if the run was overtaken.
-    async fn run(mut self) -> Result<Option<BackupOutcome>> {
+    /// Returns `None` if the run was overtaken. `starts` has the first start that any run has fixed for each directory.
+    async fn run(mut self, starts: &mut BTreeMap<String, Offset>) -> Result<Option<BackupOutcome>> {
         let (began_ms, holds, mut source) =
             (self.nodes.now_ms(), self.holds, RemotePartition::core(self.uploader.client));
         if self.options.stale {
@@ -167,6 +168,9 @@ impl Run<'_> {
             }
             self.copies.step(REQUESTS_MAX, async |copy| copy.read_cursors(holds).await).await?;
             (core, taken) = source.read_core().await?;
+        }
+        for PartitionCopy { saved, .. } in self.copies.0.values().flatten() {
+            starts.entry(saved.dir.clone()).or_insert(saved.bounds.start);
         }
         self.uploader
             .progress
@@ -212,8 +216,24 @@ impl Run<'_> {
         let mut coverage = Coverage::default();
         self.earlier.iter().for_each(|earlier| _ = coverage.add(earlier));
         self.warnings.extend(manifest.losses());
-        let (summary, gaps, new_bytes) =
+        let (summary, mut gaps, new_bytes) =
             (manifest.summary(), coverage.add(&manifest), self.uploader.new_bytes.get());
+        let before = BTreeMap::from_iter(
+            self.earlier
+                .iter()
+                .flat_map(|it| it.partitions().map(|saved| (&saved.dir, (it.number, saved.bounds)))),
+        );
+        let is_first = self.earlier.iter().all(|it| it.kind != BackupKind::Complete);
+        for (log, partition, SavedPartition { dir, bounds, .. }) in
+            manifest.named_partitions().filter(|_| !self.options.stale)
+        {
+            match (before.get(dir), starts.get(dir)) {
+  (None, Some(&start)) if is_first && start < bounds.start => gaps.push(Gap { log: log.into(), partition, start, end: bounds.start }),
+  (Some((backup, then)), _) if then.end > Offset::ZERO && then.era != bounds.era || then.end > bounds.end => self.warnings.push(format!(
+   "partition {partition} of the log {log} was recovered or set back: backup {backup} may have the only copy of its lost records")),
+  _ => {}
+ }
+        }
         Ok(Some(BackupOutcome { summary, new_bytes, left_out, gaps, warnings: self.warnings }))
     }
 

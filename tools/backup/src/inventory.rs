@@ -103,7 +103,7 @@ impl Coverage {
             let mut span = before.map_or_else(new, |(span, _)| span);
             (span.end, span.backups[1]) = (span.end.max(end), manifest.number);
             if is_complete {
-                let first = if is_all { 0 } else { manifest.fixed_ms.max(manifest.began_ms) };
+                let first = if is_all { 0 } else { manifest.ended_ms() };
                 span.until_ms.get_or_insert([first; 2])[1] = manifest.began_ms;
             }
             self.open.insert(saved.dir.clone(), (span, saved.bounds.era));

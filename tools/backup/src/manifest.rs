@@ -134,6 +134,11 @@ pub struct Summary {
 }
 
 impl Manifest {
+    /// The time from which it can be the base of a restore up to a time.
+    pub(crate) fn ended_ms(&self) -> u64 {
+        self.fixed_ms.max(self.began_ms)
+    }
+
     pub(crate) fn partitions(&self) -> impl Iterator<Item = &SavedPartition> {
         self.logs.iter().flat_map(|log| &log.partitions)
     }

@@ -33,14 +33,22 @@ pub struct RestoreOptions {
     pub log: Option<(String, String)>,
     /// The time of the newest record to restore.
     pub until: Option<ReplicatedMs>,
-    /// Whether records of that time may be missing. Each affected partition gets a warning.
+    /// Whether records may be missing, because no backup has them or their files are gone. Each affected partition gets a warning.
     pub allow_gaps: bool,
     /// Whether records from the future get the present time.
     pub clamp_times: bool,
     /// Whether the restore begins although the disks seem too small.
     pub ignore_space: bool,
+    /// The name in the caller's certificate. The backup must not revoke it.
+    pub caller: Option<String>,
     /// Whether the restore ends after its checks.
     pub dry_run: bool,
+}
+
+impl RestoreOptions {
+    fn wants(&self, log: &SavedLog) -> bool {
+        self.log.as_ref().is_none_or(|(name, _)| *name == log.name)
+    }
 }
 
 pub(crate) struct Plan {
@@ -88,9 +96,9 @@ pub(crate) fn iso_time(ms: u64) -> String {
 impl Plan {
     pub(crate) async fn new(store: &Store, options: &RestoreOptions) -> Result<Plan> {
         let sequence = Sequence::read(store).await?;
-        let (manifest, base) = choose_backups(&sequence, options).await?;
+        let (manifest, base, mut gaps) = choose_backups(&sequence, options).await?;
         let planner = Planner { sequence, options, manifest: &manifest, base: base.as_ref() };
-        let (backup, (logs, gaps)) = (manifest.number, planner.logs().await?);
+        let (backup, logs) = (manifest.number, planner.logs(&mut gaps).await?);
         if let Some(gap) = gaps.first().filter(|_| !options.allow_gaps) {
             let more = if gaps.len() > 1 {
                 format!(", and there are {} more gaps", gaps.len() - 1)
@@ -109,6 +117,14 @@ impl Plan {
         let mut core = None;
         if options.log.is_none() {
             let core = core.insert(manifest.core(store).await?);
+            if let Some(own) =
+                core.accounts.iter().find(|it| it.revoked && options.caller.as_ref() == Some(&it.name))
+            {
+                return Err(Error::Refused(format!(
+                    "backup {backup} revokes the client {}. Nothing was changed. Restore with the certificate of another admin",
+                    own.name
+                )));
+            }
             if let Some(base) = &base {
                 core.keys = base.core(store).await?.keys;
             }
@@ -129,7 +145,7 @@ impl Plan {
             ),
             (
                 options.until.is_some() && base.is_none(),
-                "has no backup before that time, so the keys, cursors and trims are those of its own, later time",
+                "has no backup before that time, so the keys, cursors, trims and deleted logs are those of its own, later time",
             ),
         ];
         let remarks = remarks
@@ -145,14 +161,24 @@ impl Plan {
     }
 }
 
-/// Returns the backup with the last records, and the base.
+/// Returns the backup with the last records, the base, and a sentence for each gap that the backups between them show.
 async fn choose_backups(
     sequence: &Sequence<'_>,
     options: &RestoreOptions,
-) -> Result<(Manifest, Option<Manifest>)> {
+) -> Result<(Manifest, Option<Manifest>, Vec<String>)> {
     let mut newest = None;
     for number in sequence.select(options.backup)?.into_iter().rev() {
-        let manifest = sequence.manifest(number).await??;
+        let manifest = match sequence.manifest(number).await? {
+            // An earlier backup may reach that time.
+            Err(_)
+                if options.until.is_some()
+                    && options.backup.is_none()
+                    && sequence.backups.first() < Some(&number) =>
+            {
+                continue;
+            }
+            manifest => manifest?,
+        };
         if options.backup.is_some() || manifest.kind == BackupKind::Complete {
             newest = Some(manifest);
             break;
@@ -161,23 +187,37 @@ async fn choose_backups(
     let none = "has only partial or stale backups: name one with --backup";
     let mut chosen =
         newest.ok_or_else(|| Error::Refused(format!("{} {none}", sequence.store.destination())))?;
-    let Some(ReplicatedMs(until)) = options.until else { return Ok((chosen, None)) };
+    let Some(ReplicatedMs(until)) = options.until else { return Ok((chosen, None, Vec::new())) };
     if chosen.began_ms < until {
         let (number, time) = (chosen.number, iso_time(chosen.began_ms));
         return Err(Error::Refused(format!(
             "backup {number} has all records only up to {time}. Choose an earlier time, leave --until out, or take a backup first"
         )));
     }
+    let (mut base, mut gaps, mut passing) = (None, Vec::new(), std::collections::BTreeMap::new());
     for &number in sequence.backups.range(..chosen.number).rev() {
-        match sequence.manifest(number).await?.ok().filter(|it| it.kind == BackupKind::Complete) {
-            Some(earlier) if earlier.began_ms >= until && options.backup.is_none() => chosen = earlier,
-            Some(earlier) if earlier.fixed_ms.max(earlier.began_ms) <= until => {
-                return Ok((chosen, Some(earlier)));
+        match sequence.manifest(number).await?.map(|it| (it.kind == BackupKind::Complete, it)) {
+            Ok((true, earlier)) if earlier.began_ms >= until && options.backup.is_none() => {
+                (chosen, gaps, passing) = (earlier, Vec::new(), Default::default());
             }
-            _ => {}
+            Ok((true, earlier)) if earlier.ended_ms() <= until => {
+                base = Some(earlier);
+                break;
+            }
+            Ok((_, between)) => {
+                let logs = between.logs.into_iter().filter(|log| options.wants(log));
+                passing.extend(logs.map(|log| (log.partitions[0].dir.clone(), (log.name, number))));
+            }
+            Err(damage) => {
+                gaps.push(format!("backup {number} may have the logs and keys of that time, and {damage}"))
+            }
         }
     }
-    Ok((chosen, None))
+    base.iter().chain([&chosen]).flat_map(Manifest::partitions).for_each(|it| _ = passing.remove(&it.dir));
+    gaps.extend(passing.into_values().map(|(log, number)| {
+        format!("the log {log} may have existed at that time, and only backup {number} has it")
+    }));
+    Ok((chosen, base, gaps))
 }
 
 struct Planner<'a> {
@@ -188,13 +228,13 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Returns the logs, and a sentence for each gap.
-    async fn logs(&self) -> Result<(Vec<LogPlan>, Vec<String>)> {
-        let is_wanted = |log: &&SavedLog| self.options.log.as_ref().is_none_or(|(name, _)| *name == log.name);
+    /// Returns the logs, and adds a sentence for each gap.
+    async fn logs(&self, gaps: &mut Vec<String>) -> Result<Vec<LogPlan>> {
+        let is_wanted = |log: &&SavedLog| self.options.wants(log);
         let earlier = self.base.into_iter().flat_map(|base| &base.logs).filter(is_wanted);
         let mut earlier =
             std::collections::BTreeMap::from_iter(earlier.map(|log| (&log.partitions[0].dir, log)));
-        let (mut logs, mut gaps) = (Vec::new(), Vec::new());
+        let mut logs = Vec::new();
         for log in self.manifest.logs.iter().filter(is_wanted) {
             let before = earlier.remove(&log.partitions[0].dir);
             let plans =
@@ -222,12 +262,12 @@ impl Planner<'_> {
             if logs.iter().all(|it| it.name != plan.name) {
                 let (name, later) = (&log.name, self.manifest.number);
                 gaps.push(format!(
-                    "the log {name} is not in backup {later}, so its last records are in no backup"
+                    "the log {name} was deleted before backup {later}, so its last records are in no backup"
                 ));
                 logs.push(plan);
             }
         }
-        Ok((logs, gaps))
+        Ok(logs)
     }
 
     fn log(&self, saved: &SavedLog, partitions: Vec<PartitionPlan>) -> LogPlan {
@@ -244,18 +284,31 @@ impl Planner<'_> {
 
     /// Plans a partition as it was saved. Its chunks lead back towards `floor`.
     async fn whole(&self, saved: &SavedPartition, floor: Offset) -> Result<PartitionPlan> {
-        let mut chunks = saved.listed_chunks();
-        if chunks.is_empty() && !self.manifest.is_of_0_1() {
-            chunks.extend(
-                Chains::new(&self.sequence.files(&saved.dir).await?.0).back_from(saved.tip(), floor).cloned(),
-            );
-            chunks.reverse();
+        let mut plan = PartitionPlan { saved: saved.clone(), chunks: saved.listed_chunks(), gap: None };
+        let mut chains = Chains::new([]);
+        if plan.chunks.is_empty() && !self.manifest.is_of_0_1() {
+            chains = Chains::new(&self.sequence.files(&saved.dir).await?.0);
+            plan.follow(&chains, floor);
         }
-        let plan = PartitionPlan { saved: saved.clone(), chunks, gap: None };
-        if plan.first() > saved.bounds.start {
-            return Err(needs::broken(self.sequence.store, &saved.dir, plan.first()));
+        let hole = plan.first();
+        if hole <= saved.bounds.start {
+            return Ok(plan);
+        } else if !self.options.allow_gaps || saved.state.as_ref().is_some_and(|state| state.end < hole) {
+            return Err(needs::broken(self.sequence.store, &saved.dir, hole));
         }
-        Ok(plan)
+        // A partition has no holes, so it gets the records on one side: the last run of chunks that begins before the time.
+        while let Some(until) = self.options.until
+            && plan.chunks.first().is_none_or(|chunk| chunk.time_ms > until.0)
+            && let Some(tip) = chains.tips().find(|(end, _)| (saved.bounds.start..plan.first()).contains(end))
+        {
+            (plan.saved.bounds.end, plan.saved.last) = tip;
+            plan.follow(&chains, floor);
+        }
+        plan.saved.bounds.start = saved.bounds.start.max(plan.first());
+        Ok(PartitionPlan {
+            gap: Some(format!("lacks the file with its records below the offset {hole}")),
+            ..plan
+        })
     }
 
     /// Plans a partition as it was at a time. `before` is its part of the base.
@@ -270,14 +323,28 @@ impl Planner<'_> {
         let then = before.or(self.base.map(|_| &created)).unwrap_or(saved);
         let start = then.bounds.start.min(saved.bounds.start);
         let mut plan = self.whole(saved, start).await?;
-        let (first, mut end) = (plan.first(), saved.bounds.end);
+        let is_rotated = self.base.is_some_and(|base| base.recipients != self.manifest.recipients);
+        if let Some(before) =
+            before.filter(|it| is_rotated && it.bounds.era == plan.era() && it.bounds.end >= plan.first())
+        {
+            // Chunks for other keys have no link to each other.
+            let (joint, mut below) = (plan.first(), self.whole(before, start).await?.chunks);
+            below.retain(|chunk| chunk.offsets.start < joint);
+            if let Some(last) = below.last_mut().filter(|last| last.offsets.end >= joint) {
+                (last.offsets.end, last.time_ms) = (joint, 0);
+                plan.chunks.splice(..0, below);
+            }
+        }
+        let (first, mut end) = (plan.first(), plan.saved.bounds.end);
         if let Some(chunk) = plan.chunks.iter().find(|chunk| chunk.time_ms > until.0) {
             let headers = self.sequence.store.headers(&chunk.file).await?;
             end = headers.iter().find(|it| it.timestamp > until).map_or(end, |later| later.offset);
         }
         let gap = match before {
+            _ if plan.gap.is_some() => plan.gap.take(),
             _ if first > start => {
-                Some(format!("has no backup that leads from the offset {start} to {first}"))
+                let reached = before.map(|it| it.bounds.end).filter(|end| *end < first).unwrap_or(start);
+                Some(format!("has no backup that leads from the offset {reached} to {first}"))
             }
             _ if end < start || end == start && start > Offset::ZERO && self.base.is_none() => {
                 Some(format!("has no backup of its records of that time, which lie below the offset {start}"))
@@ -345,6 +412,12 @@ impl LogPlan {
 }
 
 impl PartitionPlan {
+    /// Takes the chunks that lead from the end back towards `floor`.
+    fn follow(&mut self, chains: &Chains, floor: Offset) {
+        self.chunks = chains.back_from(self.saved.tip(), floor).cloned().collect();
+        self.chunks.reverse();
+    }
+
     /// The offset of the first imported record.
     fn first(&self) -> Offset {
         self.chunks.first().map_or(self.saved.bounds.end, |chunk| chunk.offsets.start)

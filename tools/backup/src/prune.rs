@@ -11,8 +11,11 @@ use std::collections::BTreeSet;
 /// The backups that a prune removes. The newest complete one always stays, and so does the newest of all.
 #[derive(Clone, Debug, Default)]
 pub struct PruneOptions {
-    /// Backups that began before this time are removed, in ms since 1970.
-    pub before_ms: u64,
+    /// The time that stays restorable. It counts back from `now_ms` or from the newest backup, whichever is earlier, so one wrong
+    /// clock removes nothing.
+    pub keep: std::time::Duration,
+    /// The caller's time, in ms since 1970.
+    pub now_ms: u64,
     /// Backups that are given up if their manifests cannot be read.
     pub forget: Vec<u64>,
     /// Whether nothing is changed.
@@ -82,7 +85,8 @@ async fn choose(sequence: &Sequence<'_>, options: &PruneOptions) -> Result<(Prun
     let (store, mut needs, mut kept, mut complete) =
         (sequence.store, Needs::default(), BTreeSet::new(), None);
     let stop = |why: String, advice: &str| Error::Refused(format!("{why}, so nothing was removed. {advice}"));
-    let mut unreadable = Vec::new();
+    let (mut unreadable, mut window, mut has_base) = (Vec::new(), None, false);
+    let keep_ms = u64::try_from(options.keep.as_millis()).unwrap_or(u64::MAX);
     for number in sequence.select(None)?.into_iter().rev() {
         match sequence.manifest(number).await? {
             Err(_) if options.forget.contains(&number) => {}
@@ -94,8 +98,12 @@ async fn choose(sequence: &Sequence<'_>, options: &PruneOptions) -> Result<(Prun
                 ));
             }
             Ok(manifest) => {
-                complete = complete.or((manifest.kind == BackupKind::Complete).then_some(number));
-                if manifest.began_ms >= options.before_ms || complete == Some(number) || kept.is_empty() {
+                let from_ms =
+                    *window.get_or_insert(options.now_ms.min(manifest.ended_ms()).saturating_sub(keep_ms));
+                let is_complete = manifest.kind == BackupKind::Complete;
+                complete = complete.or(is_complete.then_some(number));
+                if manifest.began_ms > from_ms || is_complete && !has_base || kept.is_empty() {
+                    has_base |= is_complete && manifest.ended_ms() <= from_ms;
                     kept.insert(number);
                     needs.add(&manifest);
                 }

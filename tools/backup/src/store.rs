@@ -208,7 +208,7 @@ impl Store {
         self.identities.decode(file, self.verified(file).await?).map_err(|error| match error {
             Undecodable::Malformed => self.damaged(&file.0, "cannot be decoded"),
             Undecodable::NoKey => Error::Refused(format!(
-                "the backup in {} is encrypted: name the file with its secret key with --identity. `tidelog backup list` shows the public key",
+                "the backup in {} is encrypted, and no given key opens it: name a file with all secret keys with --identity. `tidelog backup list` shows the public key",
                 self.destination
             )),
         })

@@ -9,8 +9,7 @@ use serde_json::json;
 use std::time::Duration;
 use tidelog_bench::clock;
 use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
-use tidelog_tls::Credentials;
-use tidelog_types::{NodeId, Principal};
+use tidelog_types::NodeId;
 
 pub(crate) const ACL_EXAMPLES: &str = "Examples:
   tidelog acl grant shop read,append --log orders --cluster 127.0.0.1:7101
@@ -215,8 +214,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
             args.change.apply(&format!("has {}", listed(&grants)), AccountChange::Grant(grants))
         }
         AclCommand::Revoke(args) if args.rights.is_empty() => {
-            let own = args.change.common.cluster.tls.files().and_then(|files| Credentials::load(files).ok());
-            if own.is_some_and(|own| own.principal() == Principal::Client(args.change.name.clone())) {
+            if args.change.common.cluster.tls.client_name().as_ref() == Some(&args.change.name) {
                 return Err(Failure::usage("a client cannot revoke itself")
                     .advise("use the certificate of another admin"));
             }

@@ -20,7 +20,7 @@ use std::task::Poll;
 use std::time::Duration;
 use tidelog::internal::request::Reply;
 use tidelog::writes::{Completed, RequestQueue};
-use tidelog::{Batch, Error, Level, RequestError};
+use tidelog::{Batch, Error, Level, NoResult, RequestError};
 use tidelog_bench::clock;
 use tidelog_net::{Client, ClientRequest};
 use tidelog_types::limits::{PAYLOAD_BYTES_MAX, RECORDS_MAX};
@@ -182,7 +182,11 @@ impl AppendLine {
                 offset: Some(offsets.start.get()),
                 generation: Some(position.generation.get()),
                 index: Some(position.index.get()),
-                result: result.as_deref().ok().map(base64), no_result: result.as_ref().err().filter(|why| **why != tidelog::NoResult::NoStateMachine).map(ToString::to_string),
+                result: result.as_deref().ok().map(base64),
+                no_result: match result {
+                    Ok(_) | Err(NoResult::NoStateMachine) => None,
+                    Err(why) => Some(why.to_string()),
+                },
                 ..line
             },
             Ok(_) => {

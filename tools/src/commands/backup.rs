@@ -141,7 +141,7 @@ impl IdentityArgs {
 pub(crate) struct PruneArgs {
     #[command(flatten)]
     destination: FromArgs,
-    /// Keep the backups that began within this time
+    /// Keep what a restore to any moment of this time needs. The time counts back from the newest backup
     #[arg(long, value_name = "D", value_parser = flag::duration)]
     keep: Duration,
     /// Give up these backups, if their manifests are missing or damaged
@@ -169,8 +169,8 @@ pub(crate) struct RestoreArgs {
     /// Restore the logs as of this time: `2026-03-01T12:00:00Z`, or a time ago (`10min`). Keys and cursors come from the last backup before it
     #[arg(long, value_name = "TIME", value_parser = flag::time)]
     until: Option<ReplicatedMs>,
-    /// Go on although records of that time are in no backup
-    #[arg(long, requires = "until")]
+    /// Go on although records are in no backup, or their files are missing
+    #[arg(long)]
     allow_gaps: bool,
     /// Give the present time to records whose timestamps lie in the future
     #[arg(long)]
@@ -208,6 +208,9 @@ impl ClientArgs {
 }
 
 const REPEAT: &str = "run the same command again: it goes on where it has stopped";
+const WHOLE: &str = "`tidelog backup verify` shows which backups are whole, and --backup selects one. If none is, move the damaged files away, and restore with --allow-gaps";
+const UNREADABLE: &str =
+    "--skip leaves out a log that stays unreadable, and --stale saves nodes that have no majority";
 
 fn may_pass(error: &Error) -> bool {
     matches!(error, Error::Cluster { error, .. } if !error.is_denied() && !matches!(error.refusal(), Some(RequestError::Invalid { .. })))
@@ -221,10 +224,10 @@ impl From<Error> for Failure {
                 "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT. An endpoint without TLS needs AWS_ALLOW_HTTP=true",
             ),
             Error::Store { .. } => failure.advise("check the path, its permissions and its free space"),
-            Error::Damaged { .. } => failure.advise("`tidelog backup verify` shows which backups are whole, and --backup selects one"),
+            Error::Damaged { .. } => failure.advise(WHOLE),
             Error::Refused(_) => failure,
             _ if may_pass(&error) => failure.advise(REPEAT),
-Error::Cluster { .. } => failure,
+            Error::Cluster { .. } => failure,
         }
     }
 }
@@ -258,9 +261,9 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
         block_on(tidelog_backup::create(&client, &store, &options, &CopyProgress::new(), interrupted));
     drop(running);
     let created = created.map_err(|error| match may_pass(&error) {
- true => Failure::failed(&error).advise(format!("{REPEAT}. --skip leaves out a log that stays unreadable, and --stale saves nodes that have no majority")),
- false => error.into(),
-})?;
+        true => Failure::failed(&error).advise(format!("{REPEAT}. {UNREADABLE}")),
+        false => error.into(),
+    })?;
     warn(&created.warnings);
     warn(&created.gaps);
     if !created.gaps.is_empty() {
@@ -380,15 +383,15 @@ fn verify(
     match print_backups(*output, &backups, |summary| format!("is whole: {}", totals(summary)))? {
         0 => Ok(Exit::Done),
         damaged => Err(Failure::failed(format!("{} cannot be restored in full", count(damaged, "backup")))
-            .advise("delete the damaged files, and run `tidelog backup create`: it copies the records again that the cluster still has")),
+            .advise("delete the damaged files, and run `tidelog backup create`: it copies the records again that the cluster still has. `tidelog backup prune --forget` gives up a lost manifest")),
     }
 }
 
 fn prune(
     PruneArgs { destination: FromArgs { from, output }, keep, forget, dry_run }: PruneArgs,
 ) -> Result<Exit, Failure> {
-    let before_ms = u64::try_from(clock::wall().saturating_sub(keep).as_millis()).unwrap_or(0);
-    let (store, options) = (Store::open(&from, false)?, PruneOptions { before_ms, forget, dry_run });
+    let now_ms = u64::try_from(clock::wall().as_millis()).unwrap_or(0);
+    let (store, options) = (Store::open(&from, false)?, PruneOptions { keep, now_ms, forget, dry_run });
     let pruned = block_on(tidelog_backup::prune(&store, &options, &CopyProgress::new()))?;
     let [removed, kept] = [&pruned.removed, &pruned.kept].map(|numbers| match numbers.len() as u64 {
         0 => "no backup".into(),
@@ -417,9 +420,15 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
         output.print(&serde_json::json!({ "deleted": deleted }), words)?;
         return Ok(Exit::Done);
     };
-    let options = RestoreOptions { backup, log, until, allow_gaps, clamp_times, ignore_space, dry_run };
+    let caller = args.client.cluster.tls.client_name();
+    let options =
+        RestoreOptions { caller, backup, log, until, allow_gaps, clamp_times, ignore_space, dry_run };
     let restored =
-        block_on(tidelog_backup::restore(&client, &args.keys.open(&from)?, &options, &CopyProgress::new()))?;
+        block_on(tidelog_backup::restore(&client, &args.keys.open(&from)?, &options, &CopyProgress::new()));
+    let restored = restored.map_err(|error| match may_pass(&error) {
+        true => Failure::failed(&error).advise(format!("{REPEAT}. --abort gives the restore up")),
+        false => error.into(),
+    })?;
     warn(&restored.warnings);
     output.print(&restored, restore_words(&restored))?;
     Ok(Exit::Done)

@@ -49,6 +49,14 @@ pub(crate) struct TlsArgs {
 }
 
 impl TlsArgs {
+    /// The name in the client's certificate, if there is one and it can be read.
+    pub(crate) fn client_name(&self) -> Option<String> {
+        match Credentials::load(self.files()?).ok()?.principal() {
+            Principal::Client(name) => Some(name),
+            Principal::Node(_) => None,
+        }
+    }
+
     pub(crate) fn files(&self) -> Option<Files> {
         Some(Files {
             ca: self.tls_ca.clone()?,

@@ -119,6 +119,10 @@ fn rights_quotas_revocations_and_owners_come_back() {
     destination.back_up(&mut old);
     // Without TLS, no client owns a log.
     forge(&destination, "/logs/0/owner", json!(shop));
+    fails_with(
+        destination.restore(&mut new, RestoreOptions { caller: Some("thief".into()), ..Default::default() }),
+        "another admin",
+    );
     destination.restore(&mut new, RestoreOptions::default()).unwrap();
     assert_eq!(new.run(new.client().consistent_core().accounts()), old.run(core.accounts()));
     let again = Destination::new();

@@ -123,3 +123,14 @@ fn a_survivor_is_saved_and_is_restored_only_by_its_number() {
     let log = open(&mut new, "orders");
     assert_eq!((content(&mut new, &log), new.run(log.cursor("reader"))), (records, Ok(Some(Offset(4)))));
 }
+
+#[test]
+fn a_first_backup_names_the_records_that_an_admin_has_trimmed_meanwhile() {
+    let (mut old, destination) = (cluster(1, 0, no_machines), Destination::new());
+    let log = open(&mut old, "default");
+    append(&mut old, &log, 3, 10);
+    let running = destination.backing_up(&old);
+    let running = destination.begin(&mut old, running, 0);
+    old.run(log.trim_with(Authority::Admin, Offset(6))).unwrap();
+    assert!(old.run(running).unwrap().gaps[0].to_string().contains("0..6"));
+}

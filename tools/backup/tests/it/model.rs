@@ -101,13 +101,13 @@ fn run(seed: u64) -> [usize; 3] {
                 faulty.backing_up(&old).map_ok(move |it| Some((it.summary.backup, change))).boxed_local(),
             ),
             3..6 if calls.len() < 3 => {
-                let before_ms = sound
+                let now_ms = sound
                     .list()
                     .iter()
                     .rev()
                     .nth(bucket.below(2) as usize)
                     .map_or(0, |it| it.summary.began_ms);
-                let options = PruneOptions { before_ms, ..Default::default() };
+                let options = PruneOptions { now_ms, ..Default::default() };
                 calls.push(
                     async move { prune(&faulty.store, &options, faulty).await.map(|_| None) }.boxed_local(),
                 );

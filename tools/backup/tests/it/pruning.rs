@@ -12,14 +12,16 @@ fn a_prune_frees_what_no_kept_backup_needs_and_a_dry_run_says_so() {
     for round in 0..5 {
         append(&mut old, &log, 1, 10);
         old.run(log.trim(Offset(3 * round))).unwrap();
+        old.run_for(SECOND);
         destination.back_up(&mut old);
     }
-    let (files, before_ms) = (destination.files(), destination.list()[3].summary.began_ms);
+    // The time begins between the last two backups, however far the caller's clock is ahead.
+    let (files, keep) = (destination.files(), SECOND / 2);
     for dry_run in [true, false] {
         assert_eq!(destination.files(), files);
         let pruned = at_once(prune(
             &destination.store,
-            &PruneOptions { before_ms, dry_run, forget: vec![] },
+            &PruneOptions { keep, now_ms: u64::MAX, dry_run, forget: vec![] },
             &destination,
         ))
         .unwrap();

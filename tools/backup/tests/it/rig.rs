@@ -150,7 +150,7 @@ impl Destination {
     pub(crate) fn prune(&self, forget: &[u64]) -> Result<PruneOutcome, Error> {
         at_once(tidelog_backup::prune(
             &self.store,
-            &PruneOptions { before_ms: u64::MAX, forget: forget.into(), dry_run: false },
+            &PruneOptions { now_ms: u64::MAX, forget: forget.into(), ..Default::default() },
             self,
         ))
     }

@@ -1,7 +1,8 @@
 //! Restores up to a time.
 
 use crate::rig::*;
-use tidelog_backup::RestoreOptions;
+use age::secrecy::ExposeSecret;
+use tidelog_backup::{BackupOptions, Identities, RestoreOptions};
 use tidelog_client::reads::ReplicatedMs;
 use tidelog_client::{LogOptions, Offset};
 
@@ -82,4 +83,68 @@ fn a_time_whose_backups_are_pruned_is_refused() {
         destination.restore(&mut old, RestoreOptions { until, ..only("default", "copy") }),
         "below the offset 6",
     );
+}
+
+#[test]
+fn a_log_that_only_a_lost_or_a_partial_backup_has_is_not_left_out_silently() {
+    let (mut old, destination) = (cluster(1, 0, no_machines), Destination::new());
+    destination.back_up(&mut old);
+    let log = create(&mut old, "brief", LogOptions::until_trimmed());
+    append(&mut old, &log, 1, 10);
+    let options = RestoreOptions { until: Some(content(&mut old, &log)[0].1), ..Default::default() };
+    let partial = BackupOptions { skip: vec!["default".into()], ..Default::default() };
+    old.run(destination.backing_up_with(&old, partial)).unwrap();
+    old.run(old.client().cluster().delete_log("brief")).unwrap();
+    (0..2).for_each(|_| drop(destination.back_up(&mut old)));
+    destination.set(&destination.file("4.json").0, None);
+    fails_with(destination.restore(&mut old, options.clone()), "only backup 2 has it");
+    destination.set(&destination.file("2.json").0, None);
+    fails_with(destination.restore(&mut old, options), "backup 2 may have the logs and keys");
+}
+
+#[test]
+fn the_records_on_both_sides_of_a_lost_file_can_be_rescued() {
+    let (mut old, destination) = (cluster(1, 0, no_machines), Destination::new());
+    let log = open(&mut old, "default");
+    for _ in 0..3 {
+        append(&mut old, &log, 1, 10);
+        destination.back_up(&mut old);
+    }
+    let all = content(&mut old, &log);
+    destination.prune(&[]).unwrap();
+    destination.set(&destination.file("records-3-6").0, None);
+    for (name, until, rescued) in [("after", None, &all[6..]), ("before", Some(all[3].1), &all[..3])] {
+        let options = RestoreOptions { until, ..only("default", name) };
+        fails_with(destination.restore(&mut old, options.clone()), "is missing");
+        let restored = destination.restore(&mut old, RestoreOptions { allow_gaps: true, ..options }).unwrap();
+        assert!(restored.warnings.concat().contains("below the offset 6"));
+        let copy = open(&mut old, name);
+        assert_eq!(content(&mut old, &copy), rescued);
+    }
+}
+
+#[test]
+fn a_time_between_backups_for_different_keys_has_the_records_of_both() {
+    for trimmed in [3, 6] {
+        let (mut old, mut destination) = (cluster(1, 0, no_machines), Destination::new());
+        let (log, key) = (open(&mut old, "default"), age::pq::Identity::generate());
+        let recipient = key.to_public().to_string().parse().unwrap();
+        let identities = Identities::parse(key.to_string().expose_secret().as_bytes()).unwrap();
+        append(&mut old, &log, 2, 10);
+        destination.back_up(&mut old);
+        append(&mut old, &log, 2, 10);
+        let all = content(&mut old, &log);
+        old.run(log.trim(Offset(trimmed))).unwrap();
+        old.run(
+            destination
+                .backing_up_with(&old, BackupOptions { recipients: vec![recipient], ..Default::default() }),
+        )
+        .unwrap();
+        destination.store = destination.store.decrypting(identities);
+        destination
+            .restore(&mut old, RestoreOptions { until: Some(all[6].1), ..only("default", "copy") })
+            .unwrap();
+        let copy = open(&mut old, "copy");
+        assert_eq!(content(&mut old, &copy), all[..9]);
+    }
 }
