@@ -12,7 +12,7 @@
 //! let mut nodes = Vec::new();
 //! for id in 1..=3 {
 //!     let mut config = Config::builder("shop").node(id, dir.path().join(id.to_string())).set("node.shards", 1);
-//!     for (member, address) in (1..).zip(addresses) {
+//!     for (member, address) in (1..).zip(addresses) { // each is a `SocketAddr`
 //!         config = config.initial_member(member, address);
 //!     }
 //!     // Only at the first start: a node that has lost its directory must not make a new one.

@@ -25,7 +25,7 @@ pub enum Error {
         holder: Option<u32>,
     },
     /// The directory holds something else. It was left as it is.
-    #[error("{} has the file {name}, but no local log that this version can open: use an empty directory", dir.display())]
+    #[error("{} has the file {name}, but no local log that this version can open: use an empty directory, or salvage the log if it has lost its file local-*", dir.display())]
     Foreign {
         /// The directory.
         dir: PathBuf,

@@ -66,7 +66,7 @@ impl StoreIdentity {
                     true,
                 ))
             }
-            found => Ok((found?.ok_or(Error::Options { what: "dir: a directory with a log" })?, false)),
+            found => Ok((found?.ok_or(Error::Options { what: "dir must have a log, and is empty" })?, false)),
         }
     }
 

@@ -169,7 +169,7 @@ pub enum RequestError {
     #[error("the record is in the log already, too long ago to tell its offset; do not send it again")]
     SequenceTooOld,
     /// The batch, or one of its records, is over its limit.
-    #[error("the payload has {bytes} bytes, and the limit is {limit}: split it into several appends")]
+    #[error("the payload has {bytes} bytes, and the limit is {limit}: split it into smaller ones")]
     TooLarge {
         /// Size of the payload.
         bytes: u64,

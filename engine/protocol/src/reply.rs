@@ -75,6 +75,7 @@ pub enum NoResult {
     )]
     NoRoom = 3,
     /// This is a retry, and the leader no longer has the result. Each shard keeps the newest 16 MiB of results, in memory.
+    /// After a restart it has only those of the entries that it has applied again.
     #[error(
         "the records were applied earlier, and their result is no longer kept: query the state for their effect"
     )]

@@ -10,6 +10,49 @@
 //! | Before old entries are removed | gives a snapshot, which the node stores | [flushes](StateMachine::flush) |
 //! | For a replica that is too far behind | the node sends the stored snapshot | gives a snapshot, which the node sends as it reads it |
 //!
+//! A snapshot removes no record of a log that is kept until it is trimmed: trim it, or give it a retention.
+//!
+//! # Examples
+//! A counter on disk. With a database, `apply` writes the position in the transaction that has the changes.
+//! ```
+//! use std::fs::{self, File};
+//! use std::io::{self, Cursor, Read};
+//! use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot, StateMachine, Stored};
+//!
+//! struct Counter { dir: std::path::PathBuf, count: u64, at: Option<Applied> }
+//!
+//! impl StateMachine for Counter {
+//!     fn open(&mut self) -> Result<Stored> {
+//!         if !fs::exists(self.dir.join("state"))? { return Ok(Stored::Empty) }
+//!         let (mut file, mut at) = (File::open(self.dir.join("state"))?, [0; Applied::BYTES]);
+//!         file.read_exact(&mut at)?;
+//!         let at = Applied::from_bytes(&at)?;
+//!         self.install(at, &mut file).map(|()| Stored::At(at))
+//!     }
+//!     fn apply(&mut self, batch: &[Entry], _: &mut Results) -> Result<()> {
+//!         self.count += batch.iter().flat_map(Entry::records).count() as u64;
+//!         self.at = batch.last().map(Entry::applied);
+//!         Ok(())
+//!     }
+//!     fn flush(&mut self) -> Result<()> {
+//!         let (Some(at), draft) = (self.at, self.dir.join("draft")) else { return Ok(()) };
+//!         fs::write(&draft, [&at.to_bytes()[..], &self.count.to_le_bytes()].concat())?;
+//!         File::open(&draft)?.sync_all()?;
+//!         fs::rename(draft, self.dir.join("state"))?;
+//!         Ok(File::open(&self.dir)?.sync_all()?)
+//!     }
+//!     fn snapshot(&mut self) -> io::Result<Snapshot> {
+//!         Ok(Box::new(Cursor::new(self.count.to_le_bytes())))
+//!     }
+//!     fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
+//!         let mut count = [0; 8];
+//!         snapshot.read_exact(&mut count)?;
+//!         (self.count, self.at) = (u64::from_le_bytes(count), Some(at));
+//!         Ok(())
+//!     }
+//! }
+//! ```
+//!
 //! The design follows the on-disk state machines of dragonboat (<https://github.com/lni/dragonboat>).
 
 use std::any::Any;
@@ -123,9 +166,9 @@ pub trait StateMachine: Any + Send {
     fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()>;
 
     /// Answers a query about the current state, from [`crate::Partition::query`]. `answer` is empty, and takes at most
-    /// [`RESULT_BYTES_MAX`] bytes. Returns `false` if the query is not understood, which is reported to the caller.
+    /// 32 KiB. Returns `false` if the query is not understood, which is reported to the caller.
     ///
-    /// A panic fails only this query. Entries wait for the query that is running, and for none that is queued.
+    /// A failure that the caller may retry belongs into the answer. A panic fails only this query. Entries wait for the query that is running, and for none that is queued.
     fn query(&self, query: &[u8], answer: &mut Vec<u8>) -> bool {
         let _ = (query, answer);
         false
@@ -271,7 +314,7 @@ pub struct Results {
 impl Results {
     /// Sets the result of an entry of this batch. The caller that appended it gets the result as
     /// [`crate::Appended::result`], if it still waits. The default is an empty result. One that is longer than
-    /// [`RESULT_BYTES_MAX`] bytes becomes [`NoResult::TooLarge`](crate::NoResult::TooLarge).
+    /// 32 KiB becomes [`NoResult::TooLarge`](crate::NoResult::TooLarge).
     pub fn set(&mut self, entry: &Entry<'_>, result: impl AsRef<[u8]>) {
         let (result, start) = (result.as_ref(), self.bytes.len());
         let Some(place) = self.slot(entry.index).and_then(|slot| self.places.get_mut(slot)) else { return };
@@ -390,8 +433,8 @@ pub fn files_below(dir: &Path, paths: impl IntoIterator<Item = impl AsRef<Path>>
 fn admit_name(names: &mut BTreeSet<PathBuf>, name: &Path) -> io::Result<()> {
     let why = match name.components().all(|part| matches!(part, Component::Normal(_))) {
         true if names.insert(name.into()) => return Ok(()),
-        true => "names two files of a snapshot: use `files_below`",
-        false => "is not a relative path within the directory of a snapshot",
+        true => "names two files of a snapshot: list each once, and use `files_below` for directories",
+        false => "must be a relative path without `.` and `..`",
     };
     Err(io::Error::new(io::ErrorKind::InvalidFilename, format!("{} {why}", name.display())))
 }
@@ -432,7 +475,8 @@ impl Read for SnapshotFileStream {
 /// interrupted call has left there stay: remove the directory first.
 ///
 /// # Errors
-/// If the snapshot is of another format, or a file cannot be written.
+/// If the snapshot is of another format, or a file cannot be written. A snapshot from the node ends early only with an error of
+/// its reader. Any other stream that ends between two files looks whole.
 pub fn unpack(snapshot: &mut dyn Read, dir: &Path) -> io::Result<()> {
     let create = |dir: &Path| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     create(dir)?;

@@ -191,8 +191,11 @@ impl ReadQueue {
         self.remove(*self.first(condition, reached)?.0)
     }
 
-    /// Returns the first queries that wait for an apply thread, each with the number of its arrival.
-    pub(super) fn queries(&self) -> Vec<(u64, Bytes)> {
+    /// Returns the first queries that wait for an apply thread, each with the number of its arrival. Abandoned ones at the front are dropped.
+    pub(super) fn queries(&mut self) -> Vec<(u64, Bytes)> {
+        while let Some((&place, _)) = self.first(Condition::Query, 0).filter(|(_, read)| !read.is_awaited()) {
+            self.remove(place);
+        }
         let waiting = self.parked.reads.range((Condition::Query, 0, 0)..(Condition::Query, 1, 0));
         waiting.take(QUERIES_MAX).filter_map(|(place, read)| Some((place.2, read.query.clone()?))).collect()
     }

@@ -234,7 +234,7 @@ fn a_batch_in_place_reaches_the_state_machine_and_readers_without_a_copy() {
     assert_eq!(places, [true, false, false], "memory is kept only with the program's consent");
 }
 
-/// Each batch of entries waited for up to 256 queries.
+/// Each batch of entries waited for up to 256 queries, and each query for all abandoned ones.
 #[test]
 fn entries_do_not_wait_for_the_queue_of_queries() {
     let (dir, echo) = (TempDir::new().unwrap(), Echo::default());
@@ -244,5 +244,7 @@ fn entries_do_not_wait_for_the_queue_of_queries() {
     queries.truncate(100);
     queries.remove(1).wait().unwrap();
     log.append("urgent").wait().unwrap();
+    drop(queries);
+    log.query("slow", tidelog::Level::Local).wait().unwrap();
     assert!(echo.taken.lock().unwrap().len() < 100);
 }

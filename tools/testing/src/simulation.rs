@@ -91,7 +91,7 @@ impl std::fmt::Debug for Failure {
 
 impl std::error::Error for Failure {}
 
-/// Runs a simulated cluster with this state machine once for each seed. A run has some hundred records and 16 faults: kills,
+/// Runs a simulated cluster with this state machine once for each seed. A run has up to 2,000 records and 16 faults: kills,
 /// power cuts with torn writes, partitions, clocks that drift and jump, a damaged WAL, a lost state, and a replaced node.
 ///
 /// Each state that a replica applies, installs or opens must equal every other state with the same records. Results must be
@@ -100,7 +100,7 @@ impl std::error::Error for Failure {}
 ///
 /// The files of a state on disk are real, in a temporary directory. A node may crash before any system call that changes
 /// one. A power cut then sets each file back to its last `fsync`, or leaves it as it is. The model does not lose names, tear
-/// a file within itself, or see syncs by `O_SYNC` or io_uring.
+/// a file within itself, or see syncs by `O_SYNC` or io_uring. The power never fails inside a call, so a rename before its sync passes.
 ///
 /// # Errors
 /// The first run that fails. Also if the kernel does not let the system calls be watched (seccomp, Linux 5.5).

@@ -31,6 +31,8 @@ const OPENING: u64 = 0;
 const CLOSING: u64 = u64::MAX;
 /// The most retries of an acknowledged entry for the sake of its result.
 const RESULT_TRIES_MAX: u32 = 16;
+/// The most bytes of results that are expected at a time. A node has bounded memory for those that it has not sent yet.
+const RESULT_BYTES_IN_FLIGHT: usize = 128 << 10;
 
 /// The state machine of a writer. Its driver sends each request, and reports each answer exactly once.
 #[derive(Debug)]
@@ -49,6 +51,8 @@ pub struct WriterCore {
     backlog: Backlog,
     /// Whether the partition has a state machine, by its last acknowledgement.
     has_machine: Option<bool>,
+    /// The length of the largest recent result, and at least 1.
+    result_bytes: usize,
     /// The cost of all sends without an outcome.
     buffered: usize,
     in_flight: usize,
@@ -163,6 +167,7 @@ impl WriterCore {
             first: 1,
             backlog: Backlog::default(),
             has_machine: None,
+            result_bytes: 1,
             buffered: 0,
             in_flight: 0,
             retry: RetryTimer::new(now),
@@ -311,6 +316,12 @@ impl WriterCore {
         self.failure.is_none() && !(self.is_open() && self.open.is_empty() && self.backlog.is_empty())
     }
 
+    fn may_open_entry(&self) -> bool {
+        self.open.len() < self.options.entries_in_flight
+            && self.open.len() * self.result_bytes < RESULT_BYTES_IN_FLIGHT
+            && !self.wants_wider_window()
+    }
+
     fn wants_wider_window(&self) -> bool {
         self.has_machine == Some(true)
             && self.options.entries_in_flight < self.options.sends_in_flight.min(self.backlog.len())
@@ -381,7 +392,7 @@ impl WriterCore {
             |entry: &InFlightEntry| matches!(entry.state, EntryState::Waiting | EntryState::Refused(_));
         let at = match self.open.iter().position(is_due) {
             Some(at) => at,
-            None if self.open.len() < self.options.entries_in_flight && !self.wants_wider_window() => {
+            None if self.may_open_entry() => {
                 let pack = self.backlog.freeze()?;
                 self.open.push_back(InFlightEntry {
                     pack,
@@ -427,6 +438,9 @@ impl WriterCore {
         let first = self.open.pop_front_if(|first| matches!(first.state, EntryState::Appended(_)));
         let Some(InFlightEntry { pack, state: EntryState::Appended(done), .. }) = first else { return false };
         (self.end, self.era, self.first) = (Some(done.end()), done.end().era, self.first + 1);
+        if let Ok(result) = &done.result {
+            self.result_bytes = result.len().max(self.result_bytes - self.result_bytes / 64);
+        }
         let has_machine = done.result != Err(NoResult::NoStateMachine);
         if self.has_machine.replace(has_machine).is_none() && !has_machine {
             self.backlog.pack(self.options.entry_bytes);

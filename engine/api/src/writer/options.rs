@@ -62,7 +62,7 @@ impl WriterOptions {
     }
 
     /// Sets the number of entries in flight, from 1 to 1,024. Records wait, and are packed, only while that many are.
-    /// The default is 8, and 256 with a state machine.
+    /// The default is 8, and 256 with a state machine. Large results lower it, so that about 128 KiB of them are in flight.
     pub fn entries_in_flight(self, entries: usize) -> WriterOptions {
         let entries = entries.clamp(1, ENTRIES_LIMIT);
         WriterOptions { entries_in_flight: entries, sends_in_flight: entries, ..self }

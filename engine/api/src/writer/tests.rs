@@ -22,6 +22,8 @@ struct Model {
     era: u64,
     sealed: bool,
     over_quota: bool,
+    /// The result of every entry, if there is a state machine.
+    result: Option<Bytes>,
 }
 
 impl Model {
@@ -75,7 +77,7 @@ impl Model {
             return Ok(Reply::Appended {
                 offsets,
                 position,
-                result: Err(tidelog_protocol::NoResult::NoStateMachine),
+                result: self.result.clone().ok_or(tidelog_protocol::NoResult::NoStateMachine),
             });
         }
         let expected = Sequence(known.len() as u64 + 1);
@@ -94,7 +96,7 @@ impl Model {
                 Ok(Reply::Appended {
                     offsets,
                     position,
-                    result: Err(tidelog_protocol::NoResult::NoStateMachine),
+                    result: self.result.clone().ok_or(tidelog_protocol::NoResult::NoStateMachine),
                 })
             }
         }
@@ -367,4 +369,19 @@ fn at_the_deadline_only_what_has_left_is_unknown() {
     assert_eq!(world.effects(), [Outcome::Unknown, Outcome::Unknown, Outcome::NotDone]);
     assert_eq!(world.send(1, None).unwrap_err().outcome(), Outcome::NotDone);
     assert_eq!(world.writer.deadline(), None);
+}
+
+/// Eight writers with results of 32 KiB lost a third of them on a healthy node.
+#[test]
+fn the_window_follows_the_size_of_the_results() {
+    for (bytes, window) in [(8, 40), (32 << 10, 4)] {
+        let mut world = World::open(WriterOptions::shared().entries_in_flight(64));
+        world.model.result = Some(vec![0; bytes].into());
+        world.send(1, None).unwrap();
+        world.drain();
+        (0..40).for_each(|_| world.send(1, None).unwrap());
+        assert_eq!(world.requests.len(), window);
+        world.drain();
+        assert_eq!(world.effects(), [Outcome::Done; 41]);
+    }
 }
