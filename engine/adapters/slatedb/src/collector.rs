@@ -9,9 +9,9 @@ use crate::reader::offsets;
 use async_trait::async_trait;
 use slatedb::wal::{WalError, WalFileRange, WalGc};
 use std::time::{Duration, SystemTime};
+use tidelog_api::reads::{ReplicatedMs, Start};
 use tidelog_api::writes::Authority;
 use tidelog_api::{Error, Offset, Partition, Record, RequestError};
-use tidelog_api::reads::{ReplicatedMs, Start};
 
 #[async_trait]
 impl WalGc for TidelogWal {

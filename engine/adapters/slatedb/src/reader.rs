@@ -10,8 +10,8 @@ use slatedb::wal::{WalError, WalFileRange, WalIterator, WalReader, WalRows};
 use std::ops::Bound;
 use std::time::Duration;
 use tidelog_api::positions::At;
-use tidelog_api::{Error, Offset, Partition, Record, RequestError};
 use tidelog_api::reads::{Reader, Tail, TailError, TailEvent};
+use tidelog_api::{Error, Offset, Partition, Record, RequestError};
 
 /// The pause of a tail between two searches for a log that no writer has created yet.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);

@@ -11,8 +11,8 @@ use slatedb::wal::{WalError, WriterInit, WriterInitResult, WriterManifest};
 use slatedb::{Db, DbBuilder, GarbageCollectorBuilder, Settings, VersionedManifest};
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_api::{Cluster, Error, LogOptions, Partition, RequestError, Writer};
 use tidelog_api::writes::WriterOptions;
+use tidelog_api::{Cluster, Error, LogOptions, Partition, RequestError, Writer};
 
 /// The WAL of one SlateDB database, in partition 0 of one Tidelog log. It is a handle, and cheap to clone.
 ///

@@ -8,9 +8,9 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
+use tidelog_net::client::{Admin, Client, ClientOptions};
 use tidelog_net::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine, Stored};
 use tidelog_net::{Engine, Level, NodeId, Partition, PartitionId, config::Config};
-use tidelog_net::client::{Admin, Client, ClientOptions};
 
 const P: PartitionId = PartitionId(0);
 const WRITERS: usize = 64;

@@ -6,7 +6,9 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, atomic::AtomicBool, atomic::Ordering::Relaxed};
 use std::time::Duration;
-use tidelog_net::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
+use tidelog_net::state_machine::{
+    Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored,
+};
 use tidelog_net::state_machine::{files, unpack};
 
 /// A commit needs no sync, because the log has its entries until the next flush.

@@ -16,12 +16,13 @@ fn serve(mut socket: &TcpStream, cluster: &Cluster) -> std::io::Result<()> {
     while lines.by_ref().take(1 << 20).read_line(&mut sql)? > 0 && sql.ends_with('\n') {
         let sql = std::mem::take(&mut sql);
         // A restore replaces the log by one with other ids. So it is opened by its name, and again after an error.
-let log = opened.take().map_or_else(|| Ok(cluster.open_log(LOG).wait()?.partition(0)), Ok);
-let is_query = sql.trim_start().get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select"));
-let answer = log.clone().and_then(|log| match is_query {
+        let log = opened.take().map_or_else(|| Ok(cluster.open_log(LOG).wait()?.partition(0)), Ok);
+        let is_query = sql.trim_start().get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select"));
+        let answer = log.clone().and_then(|log| match is_query {
             true => log.query(sql, Level::Linearizable).wait(),
-            false => log.append(sql).wait().map(|done| done.result.unwrap_or("DONE".into())), });
-opened = log.ok().filter(|_| answer.is_ok());
+            false => log.append(sql).wait().map(|done| done.result.unwrap_or("DONE".into())),
+        });
+        opened = log.ok().filter(|_| answer.is_ok());
         let answer = match answer {
             Ok(answer) => String::from_utf8_lossy(&answer).into_owned(),
             Err(error) if error.outcome() == Outcome::Unknown => format!("UNKNOWN {error}"),
@@ -47,7 +48,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut config = builder.set("cluster.partitions", 1).set("node.shards", 1).build()?;
     config.joins = mode == "replace";
     // The id is never used twice, so the state of a deleted log is not taken for that of its successor.
-let machines = tidelog_net::machines(move |name| (name.log.as_str() == LOG && name.number == 0).then(|| Database::new(&dir.join(format!("state/{}", name.id)))));
+    let machines = tidelog_net::machines(move |name| {
+        (name.log.as_str() == LOG && name.number == 0)
+            .then(|| Database::new(&dir.join(format!("state/{}", name.id))))
+    });
     let engine = tidelog_net::open_with(config, machines)?;
 
     let (listener, cluster) = (TcpListener::bind(address(10 + id))?, engine.cluster());

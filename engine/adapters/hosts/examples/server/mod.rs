@@ -5,7 +5,11 @@
 
 use std::error::Error;
 use std::net::SocketAddr;
-use tidelog::{LocalReplica, config::Config, hosting::{Opening, UnstartedShard}};
+use tidelog::{
+    LocalReplica,
+    config::Config,
+    hosting::{Opening, UnstartedShard},
+};
 
 pub type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering::SeqCst};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
-use tidelog::{Engine, PartitionId, config::Config};
-use tidelog::hosting::{Next, Shard};
 use tidelog::embedded::Role;
+use tidelog::hosting::{Next, Shard};
+use tidelog::{Engine, PartitionId, config::Config};
 
 const P: PartitionId = PartitionId(0);
 const LONG: Duration = Duration::from_secs(60);

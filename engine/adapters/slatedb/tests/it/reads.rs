@@ -7,8 +7,8 @@ use slatedb::wal::{WalError, WalFileRange, WalReader};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog::writes::Authority;
 use tidelog::Offset;
+use tidelog::writes::Authority;
 
 #[tokio::test]
 async fn a_range_has_the_whole_batches_whose_ids_are_in_it() {

@@ -7,9 +7,9 @@ use slatedb::wal::{WalError, WalEvent, WriterInit, WriterInitResult, WriterManif
 use slatedb::{CloseReason, ErrorKind, WriteBatch};
 use std::sync::Arc;
 use std::time::Duration;
+use tidelog::logs::LogChange;
 use tidelog::writes::{AppendOptions, Authority};
 use tidelog::{Fence, LogOptions, Offset};
-use tidelog::logs::LogChange;
 use tidelog_slatedb::TidelogWal;
 use tokio::sync::Barrier;
 
