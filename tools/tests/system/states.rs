@@ -125,7 +125,7 @@ impl Ledger {
     fn run_job(&self, log: &Partition, job: u64, acked: &mut BTreeMap<Offset, String>) -> Result<(), Error> {
         let mut writer = log.writer().wait()?;
         for record in (0..3).map(|number| format!("job {job}, record {number}")) {
-            acked.insert(writer.send(record.clone()).wait()?.wait()?.start, record);
+            acked.insert(writer.send(record.clone()).wait()?.wait()?.offsets.start, record);
         }
         drop(writer);
         for record in log.read(Offset(self.last().0.into())..).all().wait()? {
