@@ -135,6 +135,7 @@ impl StateMachine for Planted {
 
     fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
         self.database.install(at, snapshot)?;
+        self.store_apart(at)?;
         self.plant()
     }
 }
@@ -169,7 +170,7 @@ fn a_snapshot_that_misses_a_table_is_found() {
 
 #[test]
 fn a_position_outside_the_transaction_is_found() {
-    is_found(Mistake::PositionOutsideTheTransaction, "must store the position atomically");
+    is_found(Mistake::PositionOutsideTheTransaction, "must store the position of the last entry atomically");
 }
 
 #[test]
