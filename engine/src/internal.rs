@@ -31,6 +31,7 @@ pub mod engine {
     pub use crate::api::backend::Connect;
     pub use crate::api::engine::{CommandSender, Handles, commands, connect_shards};
     pub use crate::api::opening::Finish;
+    pub use crate::mailbox::life_cycle::CatalogView;
     pub use crate::runtime::MakeTransport;
     pub use crate::runtime::checks::refusals;
 }

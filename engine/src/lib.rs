@@ -157,7 +157,8 @@ pub mod hosting {
 
 pub(crate) use tidelog_protocol as request;
 
-/// The examples of the guide. `pages` has links to the documents, so that the package contains them.
+/// The examples of the guide and the README. `pages` has links to the documents, so that the package contains them.
 #[cfg(doctest)]
 #[doc = include_str!("../pages/embedding.txt")]
+#[doc = include_str!("../pages/readme.txt")]
 pub struct Guide;

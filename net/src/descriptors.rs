@@ -6,7 +6,7 @@
 
 use crate::options::Limits;
 use tidelog::EngineError;
-use tidelog::config::{Config, Origin};
+use tidelog::config::{Config, KafkaSection, Origin};
 use tidelog::internal::Options;
 use tidelog_io::Limit;
 
@@ -28,6 +28,7 @@ struct Need {
     /// For peers and refusals.
     peers: u64,
     log: u64,
+    others: u64,
 }
 
 impl Need {
@@ -43,11 +44,16 @@ impl Need {
             unspoken: limits.fresh_connections_max as u64 * shards,
             peers: (PEERS + limits.refused_connections_max as u64) * shards,
             log: (segments + config.wal.spare_segments as u64) * shards,
+            // A thread of the gateway has its own descriptors, and a queue of accepted connections.
+            others: OTHERS
+                + config.kafka.listen.as_ref().map_or(0, |_| {
+                    config.kafka.connections + KafkaSection::HANDSHAKES_MAX + 24 * config.kafka.threads
+                }) as u64,
         }
     }
 
     fn total(&self) -> u64 {
-        self.clients + self.unspoken + self.peers + self.log + OTHERS
+        self.clients + self.unspoken + self.peers + self.log + self.others
     }
 }
 
@@ -62,7 +68,7 @@ pub fn descriptors(config: &Config) -> u64 {
 /// # Errors
 /// If it does not fit. The error says what to change.
 pub(crate) fn check(config: &Config, limit: Limit) -> Result<usize, EngineError> {
-    let (need @ Need { shards, clients, unspoken, peers, log }, most) =
+    let (need @ Need { shards, clients, unspoken, peers, log, others }, most) =
         (Need::of(config), limit.now.max(limit.most));
     let total = need.total();
     let fitting = most.saturating_sub(total - clients) / shards;
@@ -82,7 +88,7 @@ pub(crate) fn check(config: &Config, limit: Limit) -> Result<usize, EngineError>
         _ => "no number of clients fits beside the WAL:".to_owned(),
     };
     let why = format!(
-        "this configuration needs {total} file descriptors, and this process may have {most}: {fitting} raise the limit (ulimit -Hn, or LimitNOFILE= in a systemd unit). The need: {clients} for clients, {unspoken} for connections that have not identified themselves, {peers} for refusals and peers, {log} for the WAL, {OTHERS} for others"
+        "this configuration needs {total} file descriptors, and this process may have {most}: {fitting} raise the limit (ulimit -Hn, or LimitNOFILE= in a systemd unit). The need: {clients} for clients, {unspoken} for connections that have not identified themselves, {peers} for refusals and peers, {log} for the WAL, {others} for others"
     );
     Err(EngineError::Host { why })
 }

@@ -57,6 +57,8 @@ mod wire;
 /// version.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::access::gateway::{PortClient, PortGate};
+    pub use crate::accounts::Pool;
     pub use crate::audit::{Audit, CLIENT_LINE};
     pub use crate::descriptors::descriptors;
     pub use crate::open::{credentials, refusals, setting_refusals};

@@ -14,7 +14,7 @@ use tidelog_metadata::{
 use tidelog_protocol::{
     InvalidReason, Level, Read, Reply, Request, RequestError, UnavailableReason, Until, WaitPolicy, Write,
 };
-use tidelog_types::{LogId, LogName, LogSettings, Monotonic, PartitionId};
+use tidelog_types::{LogId, LogName, LogSettings, Monotonic, PartitionId, PrincipalId};
 
 /// The first and the longest pause before a request to the consistent core is repeated.
 const BACK_OFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
@@ -33,17 +33,25 @@ pub struct Cluster {
     time: Duration,
     /// The time-out that partitions inherit.
     timeout: Option<Duration>,
+    /// The client for which a gateway sends commands.
+    author: PrincipalId,
 }
 
 impl Cluster {
     #[doc(hidden)]
     pub fn new(backend: Arc<dyn Backend>, time: Duration) -> Cluster {
-        Cluster { backend, time, timeout: None }
+        Cluster { backend, time, timeout: None, author: PrincipalId::NONE }
     }
 
     #[doc(hidden)]
     pub fn backend(&self) -> &Arc<dyn Backend> {
         &self.backend
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_behalf_of(self, author: PrincipalId) -> Cluster {
+        Cluster { author, ..self }
     }
 
     /// Sets the time for each call, including retries. The logs and partitions from this handle inherit it.
@@ -228,7 +236,8 @@ impl Cluster {
         Ok(self.call().command(Command::SealLog { log }).await?.info)
     }
 
-    pub(crate) fn ask(&self, query: Query) -> Pending<Answer> {
+    #[doc(hidden)]
+    pub fn ask(&self, query: Query) -> Pending<Answer> {
         let call = self.call();
         Pending::started(async move { call.ask(query).await })
     }
@@ -279,7 +288,8 @@ impl CoreCall {
     }
 
     async fn command(&self, command: Command) -> Result<LogView, Error> {
-        let request = Request::Write(Write::Command { command: command.encode().into() });
+        let command = Command::with_author(&command.encode(), self.cluster.author).into();
+        let request = Request::Write(Write::Command { command });
         let outcome = self.repeat(request, |reply| {
             match appended(reply)?.result.as_deref().ok().map(Outcome::decode) {
                 Some(Some(Outcome::Log(view))) => Ok(Ok(view)),
@@ -290,6 +300,7 @@ impl CoreCall {
                     Err(RequestError::unavailable(UnavailableReason::Other, why).into())
                 }
                 Some(Some(Outcome::Refused(why))) => Err(Error::invalid(InvalidReason::NotPermitted, why)),
+                Some(Some(Outcome::Denied(why))) => Err(RequestError::Denied { why }.into()),
                 Some(_) => Err(Error::mismatched()),
                 None => {
                     let why =

@@ -88,6 +88,7 @@ pub mod public {
         pub use crate::tail::{Tail, TailError, TailEvent};
         pub use crate::target::Target;
         pub use futures_core::Stream;
+        pub use tidelog_protocol::kafka::KafkaRecord;
         pub use tidelog_protocol::{Page, Start};
         pub use tidelog_types::{Address, ReplicatedMs};
     }

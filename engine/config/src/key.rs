@@ -95,6 +95,8 @@ pub(super) enum ValueKind {
     /// With the word that stands for no address.
     Address(Field<Option<Address>>, &'static str),
     Zone(Field<String>),
+    /// An address with placeholders.
+    Pattern(Field<String>),
     Path(Field<PathBuf>),
     /// A path, or "none".
     File(Field<Option<PathBuf>>),
@@ -156,6 +158,7 @@ impl Key {
             ValueKind::Address(_, DERIVED) => "IP:port or host:port, or \"auto\"",
             ValueKind::Address(..) => "IP:port or host:port, or \"none\"",
             ValueKind::Zone(_) => "a name, or \"none\"",
+            ValueKind::Pattern(_) => "host:port, with placeholders",
             ValueKind::Path(_) => "a path",
             ValueKind::File(_) => "a path, or \"none\"",
             ValueKind::Clients(_) => "names in one text, separated by commas",
@@ -186,7 +189,9 @@ impl Key {
             ValueKind::Shards(_) => format!("1 to {SHARDS_MAX}, or \"auto\""),
             ValueKind::Cores(_) => format!("numbers up to {CORE_MAX}, each once"),
             ValueKind::Name(_) => format!("1 to {NAME_BYTES_MAX} characters"),
-            ValueKind::Address(..) => format!("at most {} characters", Address::TEXT_BYTES_MAX),
+            ValueKind::Pattern(_) | ValueKind::Address(..) => {
+                format!("at most {} characters", Address::TEXT_BYTES_MAX)
+            }
             ValueKind::Zone(_) => format!("1 to {ZONE_BYTES_MAX} bytes, without control characters"),
             ValueKind::Path(_) | ValueKind::File(_) => "not empty".into(),
             ValueKind::Clients(_) => "any number".into(),
@@ -247,6 +252,7 @@ impl Key {
                 "" => quoted(NO_ZONE),
                 zone => quoted(zone),
             },
+            ValueKind::Pattern(field) => quoted((field.get)(config)),
             ValueKind::Path(field) => quoted(&(field.get)(config).to_string_lossy()),
             ValueKind::File(field) => {
                 quoted(&(field.get)(config).as_ref().map_or("none".into(), |it| it.to_string_lossy()))
@@ -369,6 +375,13 @@ impl Key {
             }
             ValueKind::Address(field, unset) if text == *unset => *(field.set)(config) = None,
             ValueKind::Address(field, _) => *(field.set)(config) = Some(address(text)?),
+            ValueKind::Pattern(field) => {
+                address(
+                    &crate::expand_pattern(text, 1, "host", 9092)
+                        .ok_or("has another placeholder than {host}, {port}, {id} and {NUMBER+id}")?,
+                )?;
+                *(field.set)(config) = text.into();
+            }
             ValueKind::Zone(field) => {
                 if text.is_empty() || text.len() > ZONE_BYTES_MAX || text.chars().any(char::is_control) {
                     return Err(format!("must be {}; {}", self.unit(), self.bounds()));

@@ -129,6 +129,31 @@ pub enum Switch {
     On,
 }
 
+impl KafkaSection {
+    /// The most connections whose TLS handshake has not ended. They count beside [`Self::connections`].
+    pub const HANDSHAKES_MAX: usize = 256;
+
+    /// The address of a node's gateway, given that of its first shard. Kafka's ids have only 31 bits.
+    pub fn advertised(&self, node: NodeId, own: &Address) -> Option<Address> {
+        let (id, own) = (i32::try_from(node.0).ok()?, own.to_string());
+        expand_pattern(&self.advertise, id.into(), own.rsplit_once(':')?.0, self.listen.as_ref()?.port())?
+            .parse()
+            .ok()
+    }
+}
+
+fn expand_pattern(pattern: &str, id: i64, host: &str, port: u16) -> Option<String> {
+    let Some((before, rest)) = pattern.split_once('{') else { return Some(pattern.into()) };
+    let (name, rest) = rest.split_once('}').filter(|_| pattern.len() <= Address::TEXT_BYTES_MAX)?;
+    let value = match name {
+        "host" => host.into(),
+        "port" => port.to_string(),
+        "id" => id.to_string(),
+        sum => id.checked_add(sum.strip_suffix("+id")?.parse().ok()?)?.to_string(),
+    };
+    Some([before, &value, &expand_pattern(rest, id, host, port)?].concat())
+}
+
 impl SecuritySection {
     /// Whether the node's own connections use TLS.
     pub fn dials_tls(&self) -> bool {

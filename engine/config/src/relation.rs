@@ -124,6 +124,20 @@ pub(super) static RELATIONS: &[Relation] = &[
         },
     },
     Relation {
+        rule: "kafka.advertise gives each node an address of its own",
+        keys: &["kafka.advertise", "kafka.listen", "node.id", "cluster.nodes"],
+        warning: false,
+        check: |c| {
+            c.kafka.listen.as_ref()?;
+            let mut seen = std::collections::BTreeSet::from([None]);
+            let mut nodes = c.cluster.nodes.iter().filter_map(|it| Some((it.id, it.address(ShardId(0))?)));
+            let (node, _) = nodes.find(|(node, own)| !seen.insert(c.kafka.advertised(*node, own)))?;
+            Some(format!(
+                "gives node {node} no address of its own: use a pattern such as {{host}}:{{9091+id}}, and ids below 2^31"
+            ))
+        },
+    },
+    Relation {
         rule: "admin.listen is not the address of a shard",
         keys: &["admin.listen", "node.listen", "node.shards", "node.id", "cluster.nodes"],
         warning: false,

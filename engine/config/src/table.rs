@@ -451,6 +451,37 @@ configuration! {
         tls: bool = Node, Flag, Given("false");
     }
 
+    /// The gateway for Kafka's clients in `tidelog serve`. `docs/kafka.md` describes it.
+    kafka: KafkaSection {
+        /// The address on which the node answers Kafka's protocol. The usual port is 9092. Set it on all nodes, or on none.
+        listen: Option<Address> = Node, Address("none"), Given("none");
+
+        /// The address at which clients reach the gateway of any node. {host} stands for the host of that node's own
+        /// address, {id} for its id, {9091+id} for such a sum, and {port} for the port of kafka.listen on this node.
+        advertise: String = Node, Pattern, Given("{host}:{port}");
+
+        /// The threads that serve connections. They check and copy every batch.
+        threads: usize = Node, Count(1, 64), Given("1");
+
+        /// Most connections. A client that is no admin gets no more than it leaves free.
+        connections: usize = Node, Count(2, 100_000), Given("1024");
+
+        /// The memory for requests and answers. Clients wait while it is used up.
+        memory: usize = Node, Size(1 << 24, 64 * GIB, 1), Given("512MiB");
+
+        /// Whether a client that asks for an unknown topic creates it, if it has the right.
+        auto_create: bool = Node, Flag, Given("true");
+
+        /// The partitions of a topic whose creator names no number.
+        partitions: u32 = Node, Count(1, 4096), Given("1");
+
+        /// The time for which a new consumer group waits for a further member.
+        rebalance_delay: Duration = Node, Time(ms(0), YEARS), Given("3s");
+
+        /// The time without members and commits after which a group loses its offsets.
+        offsets_retention: Duration = Node, Time(ms(1000), YEARS), Given("168h");
+    }
+
     /// The settings that decide who may talk to the node. `docs/security.md` describes the modes.
     #[derive(Default)]
     security: SecuritySection {

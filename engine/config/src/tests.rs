@@ -112,7 +112,7 @@ fn every_key_refuses_what_is_out_of_bounds_and_names_the_bound() {
             ValueKind::Cores(_) => vec!["\"1024\"".into(), "\"0,0\"".into()],
             ValueKind::Name(_) => vec!["\"\"".into(), format!("\"{}\"", "n".repeat(65)), "\"a b\"".into()],
             ValueKind::Zone(_) => vec!["\"\"".into(), format!("\"{}\"", "z".repeat(65))],
-            ValueKind::Address(..) => {
+            ValueKind::Pattern(_) | ValueKind::Address(..) => {
                 assert!(diagnostic(key, "\"db\"").problem.contains("host:port"));
                 vec![]
             }

@@ -15,6 +15,7 @@ pub(crate) fn entry(index: u64, generation: u64, prev: u64) -> EntryMeta {
         prev_generation: Generation(prev),
         kind: RecordKind::Data,
         session: None,
+        producer_sequence: 0,
         fence: None,
         offset: Offset(index.saturating_sub(1)),
         batch: BatchHead::ONE,

@@ -173,6 +173,11 @@ pub struct Account {
 impl Account {
     /// Whether the client has a right for this name. With `None`, a right for any name is enough.
     pub fn has(&self, right: Right, name: Option<&[u8]>) -> bool {
+        if name == Some(tidelog_types::LogName::GROUPS.as_bytes())
+            && matches!(right, Right::ReadLogs | Right::AppendLogs | Right::OwnLogs)
+        {
+            return self.has(Right::Admin, None);
+        }
         self.grants.iter().any(|grant| grant.right == right && name.is_none_or(|name| grant.covers(name)))
     }
 
@@ -422,12 +427,15 @@ pub(crate) fn check(
             let task = leases.groups.get(group.as_bytes()).and_then(|group| group.tasks.get(*task as usize));
             task.filter(|task| task.token == *token).map_or(Ok(()), |task| uses(task.lease))
         }
-        Command::CreateLog { name, spec, .. } if map.log_named(name).is_none() => {
+        Command::CreateLog { name, spec, .. } | Command::CreateTopic { name, spec, .. }
+            if map.log_named(name).is_none() =>
+        {
             within(by, Quota::Logs, &|| logs_of(by).count() as u64 + 1)
                 .and(adds_partitions(by, spec.partitions))
         }
         Command::AlterLog { log, .. }
         | Command::GrowLog { log, .. }
+        | Command::AlterTopic { log, .. }
         | Command::DeleteLog { log, .. }
         | Command::SealLog { log } => {
             let Some(log) = map.log(*log) else { return Ok(()) };

@@ -16,6 +16,9 @@ const DELETED_MAX: usize = 1024;
 /// The cursors with which added partitions begin, each with its lifetime in ms, or 0 if it never expires.
 pub type FirstCursors = BTreeMap<CursorName, u64>;
 
+/// Texts that a log carries for the Kafka gateway, by their names. They have at most 2 KiB.
+pub type Properties = BTreeMap<String, String>;
+
 /// The wanted shape of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogSpec {
@@ -78,14 +81,45 @@ pub struct LogInfo {
     pub owner: PrincipalId,
     /// Whether a seal of the whole log has begun. No partition can be added then.
     pub sealed: bool,
+    /// The settings that only Kafka clients use. They travel in the tail of a message: see `docs/formats/envelope.md`.
+    #[serde(skip)]
+    pub properties: Properties,
 }
 
 impl LogInfo {
+    /// The property with the id that the log had before its cluster was restored.
+    pub const TOPIC_ID: &str = "topic.id";
+
+    /// Whether Kafka clients rely on the last record of each key. Such a log keeps all records.
+    pub fn is_compact(&self) -> bool {
+        self.properties.get("cleanup.policy").is_some_and(|policy| policy == "compact")
+    }
+
+    /// The id by which Kafka clients know the log.
+    pub fn topic_id(&self) -> u128 {
+        self.properties
+            .get(Self::TOPIC_ID)
+            .and_then(|id| u128::from_str_radix(id, 16).ok())
+            .unwrap_or(self.id.0)
+    }
+
     /// Returns a log without partitions, whose settings remove nothing.
     pub(crate) fn new(id: LogId, name: String, owner: PrincipalId, version: u64, replicas: u32) -> LogInfo {
         let (state, settings, partitions) =
             (LogState::Creating, LogSettings::UNTIL_TRIMMED, PartitionIds::default());
-        LogInfo { id, name, state, version, settings, replicas, partitions, pending: 0, owner, sealed: false }
+        LogInfo {
+            id,
+            name,
+            state,
+            version,
+            settings,
+            replicas,
+            partitions,
+            pending: 0,
+            owner,
+            sealed: false,
+            properties: Properties::new(),
+        }
     }
 
     /// The log's shape, as the start of an alteration.

@@ -3,7 +3,7 @@
 //! The order of the variants is part of the format: new ones come last.
 
 use crate::access::AccountChange;
-use crate::catalog::{FirstCursors, Goal, LogRefusal, LogSpec, OrphanPartition};
+use crate::catalog::{FirstCursors, Goal, LogRefusal, LogSpec, OrphanPartition, Properties};
 use crate::disks::DiskReport;
 use crate::groups::Assignment;
 use crate::machines::MachineReport;
@@ -275,6 +275,30 @@ pub enum Command {
         /// The client whose quota it counts for.
         owner: PrincipalId,
     },
+    /// [`Command::CreateLog`] with properties.
+    CreateTopic {
+        /// The log's id.
+        log: LogId,
+        /// Its name.
+        name: String,
+        /// Its shape.
+        spec: LogSpec,
+        /// The nodes of the cluster. The core's leader fills them in.
+        sites: BTreeMap<NodeId, PlacementNode>,
+        /// Its properties.
+        properties: Properties,
+    },
+    /// Replaces the settings and the properties of a log in one step.
+    AlterTopic {
+        /// The log.
+        log: LogId,
+        /// The version that the log must have, unless it has both already.
+        expected: u64,
+        /// Its new settings.
+        settings: tidelog_types::LogSettings,
+        /// Its new properties.
+        properties: Properties,
+    },
 }
 
 impl Command {
@@ -293,6 +317,7 @@ impl Command {
     pub fn sites_mut(&mut self) -> Option<&mut BTreeMap<NodeId, PlacementNode>> {
         match self {
             Command::CreateLog { sites, .. }
+            | Command::CreateTopic { sites, .. }
             | Command::AlterLog { sites, .. }
             | Command::GrowLog { sites, .. } => Some(sites),
             _ => None,
@@ -331,6 +356,8 @@ impl Command {
                 | Command::GiveBack { .. }
                 | Command::Skip(_)
                 | Command::CreateLog { .. }
+                | Command::CreateTopic { .. }
+                | Command::AlterTopic { .. }
                 | Command::AlterLog { expected: Some(_), .. }
                 | Command::GrowLog { expected: Some(_), .. }
                 | Command::SealLog { .. }
@@ -393,6 +420,7 @@ impl Command {
     pub fn frees_space(payload: &[u8]) -> bool {
         match Command::decode_authored(payload) {
             Some((Command::DeleteLog { .. }, _)) => true,
+            Some((Command::AlterTopic { settings, .. }, _)) => settings.has_retention(),
             Some((Command::AlterLog { spec, .. }, _)) => spec.settings.has_retention(),
             Some((Command::Attained(items), _)) => {
                 items.iter().any(|(_, goal)| goal.deleted || goal.settings.has_retention())
@@ -414,6 +442,7 @@ impl Command {
             Command::Attained(items) => items.truncate(ITEMS_MAX),
             Command::ReportMachines { reports, .. } => reports.truncate(ITEMS_MAX),
             Command::CreateLog { sites, .. }
+            | Command::CreateTopic { sites, .. }
             | Command::AlterLog { sites, .. }
             | Command::GrowLog { sites, .. } => {
                 *sites = std::mem::take(sites).into_iter().take(ITEMS_MAX).collect();
@@ -494,12 +523,17 @@ pub enum Outcome {
 impl Outcome {
     /// Appends the encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend(postcard::to_allocvec(self).expect("outcomes are made of numbers and texts"));
+        let logs = if let Outcome::Log(log) = self { std::slice::from_ref(log) } else { &[] };
+        out.extend(crate::query::encode_with_tail(self, logs));
     }
 
     /// Decodes the result of an append. Returns `None` if the bytes are not an outcome.
     pub fn decode(result: &[u8]) -> Option<Outcome> {
-        postcard::from_bytes(result).ok()
+        let (mut outcome, tail) = postcard::take_from_bytes(result).ok()?;
+        if let Outcome::Log(log) = &mut outcome {
+            crate::query::take_tail(tail, std::slice::from_mut(log));
+        }
+        Some(outcome)
     }
 }
 

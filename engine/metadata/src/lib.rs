@@ -66,7 +66,7 @@ mod voters;
 
 pub use access::{Access, Account, AccountChange, EVERY_CLIENT, GRANTS_MAX, Grant, Quota, Right};
 pub use catalog::{
-    FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, OrphanPartition, check_log_name,
+    FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, OrphanPartition, Properties, check_log_name,
 };
 pub use command::{Command, ITEMS_MAX, Outcome};
 pub use disks::{Crowding, Disk, DiskMark, DiskReport, DiskUsage, MovedBytes, is_resized};
@@ -313,7 +313,12 @@ impl Core {
             .chain(pages(&leases.groups))
             .chain(pages(leases.granted.pages()))
             .chain(pages(partitions))
-            .chain(pages(logs));
+            .chain(
+                logs.shared()
+                    .into_iter()
+                    .map(|page| piece(&(&*page, Vec::from_iter(page.iter().map(|log| &log.1.properties))))),
+            )
+            .chain([0u32.to_le_bytes().to_vec()]);
         PieceReader { piece: Cursor::new(head), rest }
     }
 
@@ -343,7 +348,7 @@ impl Core {
         leases.groups = take_pages(saved)?;
         leases.granted = GrantedTokens::from_pages(take_pages(saved)?, last, since);
         leases.derive();
-        map.restore(take_pages(saved)?, take_pages(saved)?);
+        map.restore(take_pages(saved)?, take_logs(saved)?);
         *self = Core { map, keys, leases, skipped };
         Ok(())
     }
@@ -388,6 +393,22 @@ where
         }
     }
     Ok(map)
+}
+
+/// Reads the logs. Each page has their properties as its tail.
+fn take_logs(saved: &mut dyn Read) -> io::Result<PagedMap<LogInfo, tidelog_types::LogId>> {
+    let mut logs = PagedMap::default();
+    while let Some((page, tail)) = take_piece::<(Vec<_>, Vec<_>)>(saved)? {
+        let is_whole = page.len() == tail.len();
+        let page = page
+            .into_iter()
+            .zip(tail)
+            .map(|((id, log), properties)| (id, LogInfo { properties, ..log }).into());
+        if !is_whole || !logs.append(page.collect()) {
+            return Err(wrong("not a state of the core: its logs are not in order".into()));
+        }
+    }
+    Ok(logs)
 }
 
 /// Reads the next part of a state. Returns `None` at an end marker.

@@ -382,18 +382,29 @@ impl PartitionMap {
                 change_each(reports, |(partition, members)| self.report(partition, members))
             }
             Command::Draw(random) => self.ids.draw(random),
-            Command::CreateLog { .. } | Command::AlterLog { .. } | Command::GrowLog { .. }
+            Command::CreateLog { .. }
+            | Command::CreateTopic { .. }
+            | Command::AlterLog { .. }
+            | Command::GrowLog { .. }
                 if self.ids.needs_random_start(0) =>
             {
                 return Err(Outcome::NotYet("the core's leader has yet to draw the ids of this era".into()));
             }
             Command::Plan(plans) => change_each(plans, |planned| self.start_change(planned)),
             Command::Bootstrap { log, spec, nodes } => self.create_first_log(log, spec, &nodes),
-            Command::CreateLog { .. } if !self.is_bootstrapped() => {
+            Command::CreateLog { .. } | Command::CreateTopic { .. } if !self.is_bootstrapped() => {
                 return Err(Outcome::NotYet("the cluster is still being bootstrapped".into()));
             }
             Command::CreateLog { log, name, spec, sites } => {
-                let created = self.create_log(log, by, name, spec, &sites);
+                let created = self.create_log(log, by, name, spec, &sites, BTreeMap::new());
+                return Ok(self.outcome(created));
+            }
+            Command::AlterTopic { log, expected, settings, properties } => {
+                let altered = self.alter_topic(log, expected, settings, properties);
+                return Ok(self.outcome(altered));
+            }
+            Command::CreateTopic { log, name, spec, sites, properties } => {
+                let created = self.create_log(log, by, name, spec, &sites, properties);
                 return Ok(self.outcome(created));
             }
             Command::AlterLog { log, expected, spec, sites } => {

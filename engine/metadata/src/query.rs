@@ -318,12 +318,42 @@ impl Query {
 impl Answer {
     /// Returns the encoding, of at most [`ANSWER_BYTES_MAX`] bytes.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("answers are made of numbers, texts and lists")
+        encode_with_tail(
+            self,
+            match self {
+                Answer::Log(log) => log.as_slice(),
+                Answer::Logs { logs, .. } => logs,
+                _ => &[],
+            },
+        )
     }
 
     /// Decodes an answer. Returns `None` if the bytes are not an answer.
     pub fn decode(bytes: &[u8]) -> Option<Answer> {
-        postcard::from_bytes(bytes).ok()
+        let (mut answer, tail) = postcard::take_from_bytes(bytes).ok()?;
+        match &mut answer {
+            Answer::Log(log) => take_tail(tail, log.as_mut_slice()),
+            Answer::Logs { logs, .. } => take_tail(tail, logs),
+            _ => {}
+        }
+        Some(answer)
+    }
+}
+
+/// Encodes a message, and behind it the properties of its logs.
+pub(crate) fn encode_with_tail(message: &impl Serialize, logs: &[LogView]) -> Vec<u8> {
+    let tail = Vec::from_iter(logs.iter().map(|log| &log.info.properties));
+    let bytes = if logs.is_empty() {
+        postcard::to_allocvec(message)
+    } else {
+        postcard::to_allocvec(&(message, tail))
+    };
+    bytes.expect("answers and outcomes are made of numbers, texts and lists")
+}
+
+pub(crate) fn take_tail(tail: &[u8], logs: &mut [LogView]) {
+    for (log, properties) in logs.iter_mut().zip(postcard::from_bytes::<Vec<_>>(tail).unwrap_or_default()) {
+        log.info.properties = properties;
     }
 }
 
@@ -425,9 +455,12 @@ pub(crate) fn answer(map: &PartitionMap, space: &Keys, leases: &Leases, query: &
         },
         Query::Logs { behind } => {
             let behind = behind.as_deref().unwrap_or_default();
-            let (logs, rest) =
-                fitting(map.logs_from(behind).filter(|log| log.name != behind).map(LogView::of));
-            Answer::Logs { logs, more: rest.is_some() }
+            let (logs, rest) = fitting(
+                map.logs_from(behind)
+                    .filter(|log| log.name != behind)
+                    .map(|log| (LogView::of(log), &log.properties)),
+            );
+            Answer::Logs { logs: logs.into_iter().map(|(log, _)| log).collect(), more: rest.is_some() }
         }
         Query::Fates(ids) => Answer::Fates(ids.iter().take(ITEMS_MAX).map(|id| map.lifecycle(*id)).collect()),
         &Query::Accounts(first) => {

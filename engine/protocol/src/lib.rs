@@ -22,6 +22,7 @@ mod batch;
 mod error;
 pub mod frame;
 mod histogram;
+pub mod kafka;
 mod operation;
 mod profile;
 mod read_token;

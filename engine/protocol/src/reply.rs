@@ -1,5 +1,6 @@
 //! Replies to clients, and the records that reads return.
 
+use crate::kafka::{INFLATED_BYTES_MAX, KafkaBatch, KafkaBatchError, KafkaRecord};
 use crate::{
     AdminReply, Bounds, Description, NodeStatus, RequestError, Routes, TakenOver, UnavailableReason,
 };
@@ -7,7 +8,7 @@ use bytes::Bytes;
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_types::record::{RecordError, RecordHeader, RecordKind, in_pieces};
-use tidelog_types::{At, Generation, Index, Offset, Offsets, Position, ReplicatedMs, SessionId};
+use tidelog_types::{At, BatchHead, Generation, Index, Offset, Offsets, Position, ReplicatedMs, SessionId};
 
 /// The answer to a request.
 pub type Response = Result<Reply, RequestError>;
@@ -151,18 +152,29 @@ pub enum DamagedAnswer {
     /// The entries do not have this record in its place.
     #[error("the record at offset {0} is missing")]
     Missing(Offset),
+    /// The batch of a Kafka producer cannot be read.
+    #[error(transparent)]
+    Kafka(#[from] KafkaBatchError),
 }
 
 impl Records {
-    /// The records of the answer, checked and decoded. Payloads are slices of the answer, not copies.
+    /// The records of the answer, checked and decoded. Payloads are slices of the answer, not copies. The batches of Kafka
+    /// producers can be far larger than their bytes, so the records end early after 16 MiB of those.
     ///
     /// # Errors
     /// If the bytes were changed between the node's WAL and here.
     pub fn decode(&self) -> Result<Vec<Record>, DamagedAnswer> {
-        let (mut out, mut next) = (Vec::new(), self.offsets.start);
+        let (mut out, mut next, mut inflated) = (Vec::new(), self.offsets.start, 0);
         for entry in in_pieces(&self.records) {
             let (header, piece, payload) = entry?;
             header.check(payload)?;
+            if header.batch.format == BatchHead::KAFKA {
+                inflated += self.decode_kafka(&header, piece.slice_ref(payload), &mut out)?;
+                next = self.offsets.start.plus(out.len() as u64);
+                if inflated >= INFLATED_BYTES_MAX && !out.is_empty() {
+                    return Ok(out);
+                }
+            }
             let payloads = header.batch.records(payload).filter(|_| header.kind == RecordKind::Data);
             for (offset, payload) in header.offsets().into_iter().zip(payloads) {
                 if offset == next && next < self.offsets.end {
@@ -173,12 +185,39 @@ impl Records {
                         generation,
                         timestamp,
                         payload: piece.slice_ref(payload),
+                        kafka: None,
                     });
                     next = next.next();
                 }
             }
         }
         if next < self.offsets.end { Err(DamagedAnswer::Missing(next)) } else { Ok(out) }
+    }
+
+    /// Adds the records of a batch that follow those in `out`. Returns the memory that they take.
+    #[inline(never)]
+    fn decode_kafka(
+        &self,
+        header: &RecordHeader,
+        payload: Bytes,
+        out: &mut Vec<Record>,
+    ) -> Result<usize, KafkaBatchError> {
+        let RecordHeader { index, generation, timestamp, .. } = *header;
+        let bytes = KafkaBatch::parse(payload)?.visit(|number, view| {
+            let offset = header.offset.plus(number.into());
+            if offset == self.offsets.start.plus(out.len() as u64) && offset < self.offsets.end {
+                let kafka = Box::new(KafkaRecord::from(view));
+                out.push(Record {
+                    offset,
+                    index,
+                    generation,
+                    timestamp,
+                    payload: kafka.value.clone().unwrap_or_default(),
+                    kafka: Some(kafka),
+                });
+            }
+        })?;
+        Ok(bytes + header.batch.count as usize * size_of::<(Record, KafkaRecord)>())
     }
 
     /// The place at which the next read continues.
@@ -202,6 +241,8 @@ pub struct Record {
     pub timestamp: ReplicatedMs,
     /// Its payload.
     pub payload: Bytes,
+    /// The key, the headers and the timestamp of a record from a Kafka producer. Its value is the payload.
+    pub kafka: Option<Box<KafkaRecord>>,
 }
 
 impl Record {
@@ -241,11 +282,15 @@ impl TryFrom<&Records> for Page {
     /// Fails if a record does not decode: its bytes were changed between the WAL and here.
     fn try_from(answer: &Records) -> Result<Page, RequestError> {
         let records = answer.decode().map_err(|e| {
+            if let DamagedAnswer::Kafka(why) = e {
+                return RequestError::invalid(crate::InvalidReason::Batch, why.to_string());
+            }
             let why = format!("a record of the answer is damaged: {e}");
             RequestError::unavailable(UnavailableReason::Unreadable, why)
         })?;
         let Records { bounds, high_water, staleness, .. } = *answer;
-        Ok(Page { records, next: answer.next(), bounds, high_water, staleness })
+        let next = records.last().map_or(answer.next(), |last| At::new(last.offset.next(), bounds.era));
+        Ok(Page { records, next, bounds, high_water, staleness })
     }
 }
 

@@ -17,6 +17,7 @@ use crate::config::Config;
 use crate::mailbox::events::Events;
 use crate::mailbox::inbox::{Commands, Inbox, inbox};
 use crate::mailbox::inboxes::Inboxes;
+use crate::mailbox::life_cycle::CatalogView;
 use crate::mailbox::own_thread;
 use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
@@ -146,6 +147,12 @@ impl Engine {
     /// The result of opening the node.
     pub fn ready(&self) -> &OpenedNode {
         &self.owner.ready
+    }
+
+    /// The handles that a simulated node has too.
+    #[doc(hidden)]
+    pub fn handles(&self) -> Handles {
+        Handles { shared: Arc::clone(&self.owner.shared) }
     }
 
     /// The logs of this node's cluster. The node serves a read from its own replica if it has one, and a write if that
@@ -367,12 +374,17 @@ pub fn connect_shards(ends: &mut [(CommandSender, Commands)]) {
 /// The handles of an [`Engine`], for a shard that the caller drives itself. They do not keep the node open, and nothing
 /// may block on them.
 #[doc(hidden)]
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Handles {
     shared: Arc<BackendState>,
 }
 
 impl Handles {
+    /// The node's copy of the catalog and of the rights.
+    pub fn catalog(&self) -> CatalogView {
+        self.shared.inboxes.first().life_cycle().catalog.lock().map(|it| it.clone()).unwrap_or_default()
+    }
+
     /// As [`Engine::cluster`]. Nothing is forwarded.
     pub fn cluster(&self) -> Cluster {
         self.shared.cluster()

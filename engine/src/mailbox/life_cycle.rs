@@ -40,6 +40,16 @@ pub(crate) struct LifeCycle {
     waiting: Mutex<Vec<Weak<AtomicWaker>>>,
     pub(crate) events: EventHub,
     pub(crate) replicas: ReplicaTable,
+    pub(crate) catalog: Mutex<CatalogView>,
+}
+
+/// A node's knowledge of logs and rights, for a gateway.
+#[derive(Clone, Debug, Default)]
+pub struct CatalogView {
+    /// Its copy of the partition map.
+    pub map: Option<std::sync::Arc<tidelog_metadata::PartitionMap>>,
+    /// The newest version of the rights of which it has heard.
+    pub access_version: u64,
 }
 
 /// The id of the process that has the node's threads.

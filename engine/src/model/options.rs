@@ -190,9 +190,10 @@ impl From<&Config> for Options {
         let listed = config.cluster.nodes.iter().filter_map(|it| Some((it.id, it.address(ShardId(0))?)));
         let own = config.advertised().map(|address| (config.node.id, address));
         let nodes: BTreeMap<NodeId, Address> = listed.chain(own).collect();
-        let shown = crate::config::keys()
-            .iter()
-            .filter(|key| matches!(key.section(), "replication" | "limits" | "admin"));
+        let shown = crate::config::keys().iter().filter(|key| {
+            matches!(key.section(), "replication" | "limits" | "admin")
+                || key.section() == "kafka" && config.kafka.listen.is_some()
+        });
         Options {
             node: config.node.id,
             shard: ShardId(0),

@@ -290,6 +290,17 @@ impl<'a> Entry<'a> {
         }
     }
 
+    /// Stops a state machine before an entry whose records it cannot see.
+    #[inline]
+    pub(crate) fn check_format(&self) -> Result<()> {
+        if self.head.format <= BatchHead::FRAMED {
+            return Ok(());
+        }
+        Err(MachineError::StopPartition(
+            "the log has records of a Kafka client: run no state machine on it".into(),
+        ))
+    }
+
     /// The records, in the order of their offsets.
     pub fn records(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         self.head.records(self.payload)

@@ -611,6 +611,7 @@ impl Machine {
                 end = header.offsets().end;
             }
             results.begin(run.first, run.last);
+            batch.iter().try_for_each(Entry::check_format)?;
             guarded.apply(&batch, &mut results)?;
             batch
                 .iter()
@@ -638,7 +639,8 @@ impl Machine {
         results.begin(index, index);
         let machine = self.slot.on_shard_mut().expect("the state machine is on the shard");
         if header.kind == RecordKind::Data
-            && let Err(error) = machine.apply(&[Entry::new(header, payload)], results)
+            && let entry = Entry::new(header, payload)
+            && let Err(error) = entry.check_format().and_then(|()| machine.apply(&[entry], results))
         {
             results.begin(index, index.prev());
             match self.partition {

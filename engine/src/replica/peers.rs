@@ -462,7 +462,7 @@ fn metas_of(
                     continue;
                 }
                 if header.kind == RecordKind::Data
-                    && let Err(error) = header.batch.check(payload)
+                    && let Err(error) = header.batch.check_stored(payload)
                 {
                     tracing::warn!(partition = %id, %from, %error, "append carries a bad batch; dropped");
                     return (false, None);

@@ -73,9 +73,13 @@ impl PartitionReplica {
             }
             let Conditions { expected: expect, fence } = conditions.unwrap_or_default();
             let session = session.map(|of| SessionRef { session: replica.session_in_log(of.session), ..of });
-            if let Some(error) =
-                refusal_of_append(replica.log(), cx.granted, (by, session, fence), batch, payload_crc)
-            {
+            if let Some(error) = refusal_of_append(
+                replica.log(),
+                cx.granted,
+                (by, session, fence),
+                (batch, payload_crc),
+                !may_pack,
+            ) {
                 self.refuse_with(cx, rest[0].take_origin(), error);
                 break;
             }
@@ -254,7 +258,7 @@ impl PartitionReplica {
             };
             let saved = header.meta();
             let is_valid = match saved.control {
-                _ if saved.kind == RecordKind::Data => saved.batch.check(payload).is_ok(),
+                _ if saved.kind == RecordKind::Data => saved.batch.check_stored(payload).is_ok(),
                 Control::Import(Import::Piece { .. }) => payload.len() <= Import::PIECE_BYTES,
                 _ => payload.is_empty(),
             };
@@ -530,14 +534,19 @@ fn refusal_of_append(
     log: &Log,
     granted: &GrantedTokens,
     (by, session, fence): (PrincipalId, Option<SessionRef>, Option<Fence>),
-    batch: &Batch,
-    payload_crc: u32,
+    (batch, payload_crc): (&Batch, u32),
+    feeds_machine: bool,
 ) -> Option<RequestError> {
     if !batch.is_intact(payload_crc) {
         return Some(RequestError::Checksum);
     }
     let largest = match batch.head().check(batch.payload()) {
         Ok(largest) => largest as u64,
+        // Only a request from this process lacks a checksum. The gateway has checked the records.
+        Err(_) if batch.lacks_checksum() && batch.head().check_stored(batch.payload()).is_ok() => {
+            let why = "the partition has a state machine, which takes no records of Kafka clients";
+            return feeds_machine.then(|| RequestError::invalid(InvalidReason::NotPermitted, why));
+        }
         Err(why) => return Some(RequestError::invalid(InvalidReason::Batch, why.to_string())),
     };
     if by != PrincipalId::NONE {

@@ -210,6 +210,11 @@ impl Shard {
     /// Applies a new view of the node.
     pub(crate) fn apply_view(&mut self, node: Arc<NodeView>) {
         self.agenda.mark();
+        if self.options.is_here(PartitionId::CORE)
+            && let Ok(mut catalog) = self.inbox.life_cycle.catalog.lock()
+        {
+            (catalog.map, catalog.access_version) = (node.map.clone(), node.book.roster().access_version);
+        }
         let before = std::mem::replace(&mut self.node, node);
         self.control_host().follow_core(&before);
     }

@@ -1,12 +1,12 @@
 //! The payload of a data entry: a batch of records. `docs/formats/record.md` has the encoding.
 
-use crate::limits::RECORDS_MAX;
+use crate::limits::{KAFKA_RECORDS_MAX, RECORDS_MAX};
 
 /// The format of a batch and the number of its records. Both travel beside the payload, so a single record needs no
 /// framing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct BatchHead {
-    /// [`Self::SINGLE`] or [`Self::FRAMED`]. The other values are free for the batches of other protocols.
+    /// [`Self::SINGLE`], [`Self::FRAMED`] or [`Self::KAFKA`].
     pub format: u8,
     /// The number of records, and so of offsets that the entry takes.
     pub count: u32,
@@ -18,8 +18,8 @@ pub enum BatchError {
     /// The batch has no record, or more than [`RECORDS_MAX`].
     #[error("a batch has 1 to {RECORDS_MAX} records, and this one has {0}")]
     Count(u32),
-    /// The format is not known to this version.
-    #[error("batch format {0} is not known to this version")]
+    /// The format is not known to this version, or is not for appends.
+    #[error("batch format {0} cannot be used here")]
     Format(u8),
     /// The lengths of the records do not add up to the payload.
     #[error("the payload of the batch does not consist of {0} records")]
@@ -31,6 +31,8 @@ impl BatchHead {
     pub const SINGLE: u8 = 0;
     /// Format: each record has its length in front, as an unsigned LEB128 number.
     pub const FRAMED: u8 = 1;
+    /// Format: a record batch of Kafka from its byte 21 on. Only the gateway appends it, and [`Self::records`] does not read it.
+    pub const KAFKA: u8 = 2;
     /// The head of an entry that is not data.
     pub const NONE: BatchHead = BatchHead { format: Self::SINGLE, count: 0 };
     /// The head of a payload that is one record.
@@ -61,6 +63,29 @@ impl BatchHead {
         largest
             .filter(|_| records.left == 0 && records.rest.is_empty())
             .ok_or(BatchError::Framing(self.count))
+    }
+
+    /// Like [`Self::check`], for a batch that a leader may have stored. Of Kafka's format, it checks only the count.
+    ///
+    /// # Errors
+    /// If the payload is no such batch.
+    #[inline]
+    pub fn check_stored(self, payload: &[u8]) -> Result<(), BatchError> {
+        match self.check(payload) {
+            Err(BatchError::Format(Self::KAFKA))
+                if self.has_valid_count() && payload.get(36..40) == Some(&self.count.to_be_bytes()) =>
+            {
+                Ok(())
+            }
+            checked => checked.map(drop),
+        }
+    }
+
+    /// Whether a batch of this format can have so many records.
+    #[inline]
+    pub fn has_valid_count(self) -> bool {
+        (1..=RECORDS_MAX).contains(&self.count)
+            || self.format == Self::KAFKA && (1..=KAFKA_RECORDS_MAX).contains(&self.count)
     }
 
     /// Returns the records of `payload`. The iterator ends early if the payload does not pass [`Self::check`].

@@ -44,5 +44,5 @@ pub use offset::{At, Era, Offset, Offsets};
 pub use position::{Generation, Index, Lsn, Position, is_before_recovery};
 pub use principal::{DirectoryKey, Principal, PrincipalId};
 pub use record::{Control, EntryMeta, RecordError, RecordHeader, RecordKind, SessionRef};
-pub use session_terms::{KeyKind, SessionTerms};
+pub use session_terms::{KeyKind, ProducerSequence, SessionTerms};
 pub use slots::PartitionSlots;

@@ -8,6 +8,8 @@ pub const RECORD_ALIGN: usize = 64;
 pub const PAYLOAD_BYTES_MAX: usize = 2 << 20;
 /// Most records of one batch.
 pub const RECORDS_MAX: u32 = 1 << 16;
+/// Most records of a batch from a Kafka producer.
+pub const KAFKA_RECORDS_MAX: u32 = 1 << 20;
 /// Most cursors of one partition.
 pub const CURSORS_MAX: usize = 64;
 /// Most [holds](crate::CursorName::is_hold) of a partition. They do not count as its cursors.

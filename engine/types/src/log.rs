@@ -98,6 +98,8 @@ impl LogName {
     pub const BYTES_MAX: usize = 128;
     /// The name of the log that the bootstrap creates.
     pub const DEFAULT: &'static str = "default";
+    /// The log with the consumer groups of Kafka clients. Only admins have rights on it.
+    pub const GROUPS: &'static str = "__consumer_offsets";
 
     /// The name as text.
     pub fn as_str(&self) -> &str {

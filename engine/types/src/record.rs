@@ -201,7 +201,7 @@ pub struct RecordHeader {
 }
 
 /// The numbers after an extended record's header. A data entry has its session, its sequence, the low and the high half
-/// of its fence's resource, and the fence's token. Other entries have their [`Control`].
+/// of its fence's resource, the fence's token, and [`EntryMeta::producer_sequence`]. Other entries have their [`Control`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Extension(pub [u64; 7]);
 
@@ -430,6 +430,8 @@ pub struct EntryMeta {
     pub kind: RecordKind,
     /// (session, sequence) of a `Data` entry that belongs to a session.
     pub session: Option<SessionRef>,
+    /// A Kafka producer's number of the first record, and otherwise 0.
+    pub producer_sequence: u32,
     /// Fence of a `Data` entry, or an imported token.
     pub fence: Option<Fence>,
     /// The offset of its first record. An entry without records has the offset of the next record.
@@ -794,6 +796,10 @@ impl RecordHeader {
             prev_generation: self.prev_generation,
             kind: self.kind,
             session: self.session(),
+            producer_sequence: match &self.extension {
+                Some(Extension(numbers)) if self.batch.format == BatchHead::KAFKA => numbers[5] as u32,
+                _ => 0,
+            },
             fence: self.fence(),
             offset: self.offset,
             batch: self.batch,
@@ -808,7 +814,10 @@ impl RecordHeader {
     #[inline]
     pub fn of_meta(meta: &EntryMeta, partition: PartitionId, cluster: u32) -> RecordHeader {
         let extension = match &meta.control {
-            Control::None => Extension::of_data(meta.session, meta.fence),
+            Control::None => Extension::of_data(meta.session, meta.fence).map(|mut it| {
+                it.0[5] = meta.producer_sequence.into();
+                it
+            }),
             control => control.extension(),
         };
         RecordHeader {

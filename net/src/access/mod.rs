@@ -5,6 +5,7 @@
 //!
 //! A caller without TLS may do everything. The listener accepts one only where the configuration allows that.
 
+pub(crate) mod gateway;
 mod needs;
 
 use crate::accounts::{Rank, Terms};
@@ -211,7 +212,8 @@ impl AccessGate {
                 limit: COMMAND_BYTES_MAX as u64,
             });
         }
-        let (need, cost) = needs::of_request(request, self.map());
+        let (need, cost) =
+            needs::of_request(request, self.map(), matches!(caller.principal(), Some(Principal::Node(_))));
         let is_admin = match (&caller.standing, self.current_map()) {
             _ if need.rights.is_empty() && caller.proven.is_some() => {
                 return Err(RequestError::Denied { why: format!("no client may {}", need.verb) });

@@ -7,7 +7,7 @@
 use tidelog_metadata::Right::{self, *};
 use tidelog_metadata::{AccountChange, Command, GRANTS_MAX, LogInfo, PartitionMap, Query};
 use tidelog_protocol::{AuditPolicy, Cost, Permission, Request, RequestProfile};
-use tidelog_types::{LogId, PartitionId, Suspended};
+use tidelog_types::{LogId, PartitionId, PrincipalId, Suspended};
 
 /// The thing whose name a grant must cover.
 #[derive(Debug)]
@@ -79,8 +79,13 @@ fn named(name: impl Into<Vec<u8>>) -> GrantSubject {
     GrantSubject::Name(name.into())
 }
 
-/// `map` gives the sizes on which the work depends.
-pub(super) fn of_request(request: &Request, map: Option<&PartitionMap>) -> (Requirement, Cost) {
+/// `map` gives the sizes on which the work depends. Only a member may name the author of a command: its gateway has
+/// checked that client's rights.
+pub(super) fn of_request(
+    request: &Request,
+    map: Option<&PartitionMap>,
+    is_member: bool,
+) -> (Requirement, Cost) {
     let RequestProfile { verb, permission, audited, partition, cost } = request.profile();
     let with = |row: Option<Requirement>| {
         let row @ Requirement { work_us, is_urgent, .. } = row.unwrap_or(nobody(verb));
@@ -96,7 +101,9 @@ pub(super) fn of_request(request: &Request, map: Option<&PartitionMap>) -> (Requ
         Permission::OwnLog => (&[OwnLogs], log),
         Permission::Admin => (&[Admin], GrantSubject::Any),
         Permission::OfCommand(command) => {
-            return with(Command::decode(command).map(|it| of_command(it, map)));
+            let command =
+                Command::decode_authored(command).filter(|(_, by)| is_member || *by == PrincipalId::NONE);
+            return with(command.map(|(it, _)| of_command(it, map)));
         }
         Permission::OfQuery(query) => return with(Query::decode(query).map(|it| of_query(it, map))),
     };
@@ -121,16 +128,21 @@ fn of_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
             audited: AuditPolicy::ForAdmins,
             ..need("end a lease", &[WriteResources], GrantSubject::Any).urgent()
         },
-        Command::CreateLog { spec, .. } if spec.settings.suspended == Suspended::Everything => {
+        Command::CreateLog { spec, .. } | Command::CreateTopic { spec, .. }
+            if spec.settings.suspended == Suspended::Everything =>
+        {
             admin("restore")
         }
-        Command::CreateLog { name, spec, .. } => own("create a log", named(name), spec.partitions),
+        Command::CreateLog { name, spec, .. } | Command::CreateTopic { name, spec, .. } => {
+            own("create a log", named(name), spec.partitions)
+        }
         Command::AlterLog { log, spec, .. } | Command::GrowLog { log, spec, .. } => {
             own("alter a log", GrantSubject::Log(log), spec.partitions)
         }
         Command::DeleteLog { log, .. } => {
             own("delete a log", GrantSubject::Log(log), partitions(log)).urgent()
         }
+        Command::AlterTopic { log, .. } => own("alter a log", GrantSubject::Log(log), partitions(log)),
         Command::SealLog { log } => own("seal a log", GrantSubject::Log(log), 0),
         Command::BackedUp { .. } => admin("note a backup"),
         Command::RestoreKey { .. } => Requirement { audited: AuditPolicy::Once, ..admin("restore") },

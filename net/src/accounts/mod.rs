@@ -10,7 +10,8 @@
 mod pace;
 mod pools;
 
-pub(crate) use pools::{Holdings, Pool};
+pub(crate) use pools::Holdings;
+pub use pools::Pool;
 
 use core::time::Duration;
 use pace::Pace;

@@ -15,7 +15,7 @@ const HOPS_MAX: usize = 2 << 10;
 
 /// Something that requests hold, and give back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Pool {
+pub enum Pool {
     /// Bytes of the large requests that are arriving.
     Uploads,
     /// Bytes of large answers, from the start of their reads on.

@@ -323,9 +323,14 @@ impl Run<'_> {
                 Some(self.copies.0.get(&id)?.as_ref().map(|copy| copy.saved.clone()).or(lost))
             });
             match begun.collect::<Option<Vec<_>>>().filter(|begun| self.is_wanted(log) && !begun.is_empty()) {
-                Some(partitions) => {
-                    logs.push(SavedLog { name: log.name.clone(), owner, replicas, settings, partitions })
-                }
+                Some(partitions) => logs.push(SavedLog {
+                    name: log.name.clone(),
+                    owner,
+                    replicas,
+                    settings,
+                    properties: log.properties.clone(),
+                    partitions,
+                }),
                 None => left_out.push(log.name.clone()),
             }
         }

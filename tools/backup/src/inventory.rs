@@ -7,7 +7,7 @@ use crate::{COPIES_MAX, Error, LISTINGS_MAX, Progress, Result, Store, each};
 use futures_util::{StreamExt, stream};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use tidelog_types::{Era, Offset};
+use tidelog_types::{Era, LogName, Offset};
 
 /// The most faults that are kept for one backup.
 const FAULTS_MAX: usize = 1000;
@@ -86,7 +86,7 @@ impl Coverage {
                 (self.open.remove(&saved.dir), saved.bounds.start, saved.bounds.end);
             let reached =
                 before.as_ref().map(|(span, _)| span.end).or(self.has_complete.then_some(Offset::ZERO));
-            if let Some(reached) = reached.filter(|reached| *reached < start) {
+            if let Some(reached) = reached.filter(|reached| *reached < start && log != LogName::GROUPS) {
                 gaps.push(Gap { log: log.into(), partition, start: reached, end: start });
             }
             let is_all = before.is_none() && start == Offset::ZERO;

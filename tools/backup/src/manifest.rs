@@ -6,7 +6,7 @@ use crate::file::{BackupFile, Chunk, Link};
 use crate::{Result, Store};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_metadata::Account;
+use tidelog_metadata::{Account, Properties};
 use tidelog_protocol::{Bounds, Cursor};
 use tidelog_types::limits::{CURSORS_MAX, OWN_FENCES_MAX, PARTITIONS_MAX};
 use tidelog_types::{CursorName, Era, Fence, Import, LogName, LogSettings, Offset, PrincipalId, ResourceId};
@@ -68,6 +68,8 @@ pub(crate) struct SavedLog {
     pub(crate) owner: PrincipalId,
     pub(crate) replicas: u32,
     pub(crate) settings: LogSettings,
+    #[serde(default, skip_serializing_if = "Properties::is_empty")]
+    pub(crate) properties: Properties,
     pub(crate) partitions: Vec<SavedPartition>,
 }
 

@@ -10,10 +10,10 @@ use crate::sequence::Sequence;
 use crate::{COPIES_MAX, Error, Result, Store, each, needs};
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_metadata::LogSpec;
+use tidelog_metadata::{Command, LogInfo, LogSpec, Properties};
 use tidelog_types::record::in_pieces;
 use tidelog_types::{
-    Control, Era, Import, Index, LogId, LogSettings, Offset, Offsets, PrincipalId, RecordHeader,
+    Control, Era, Import, Index, LogId, LogName, LogSettings, Offset, Offsets, PrincipalId, RecordHeader,
     ReplicatedMs, Suspended,
 };
 
@@ -67,6 +67,7 @@ pub(crate) struct LogPlan {
     pub(crate) owner: PrincipalId,
     /// Its shape during the restore.
     pub(crate) spec: LogSpec,
+    properties: Properties,
     pub(crate) partitions: Vec<PartitionPlan>,
     /// The upper half of the new log's id. A repeated restore knows its own log by it.
     mark: u64,
@@ -97,7 +98,8 @@ impl Plan {
     pub(crate) async fn new(store: &Store, options: &RestoreOptions) -> Result<Plan> {
         let sequence = Sequence::read(store).await?;
         let (manifest, base, mut gaps) = choose_backups(&sequence, options).await?;
-        let planner = Planner { sequence, options, manifest: &manifest, base: base.as_ref() };
+        let has_groups = manifest.logs.iter().any(|log| log.name == LogName::GROUPS);
+        let planner = Planner { sequence, has_groups, options, manifest: &manifest, base: base.as_ref() };
         let (backup, logs) = (manifest.number, planner.logs(&mut gaps).await?);
         if let Some(gap) = gaps.first().filter(|_| !options.allow_gaps) {
             let more = if gaps.len() > 1 {
@@ -225,6 +227,7 @@ struct Planner<'a> {
     options: &'a RestoreOptions,
     manifest: &'a Manifest,
     base: Option<&'a Manifest>,
+    has_groups: bool,
 }
 
 impl Planner<'_> {
@@ -239,11 +242,12 @@ impl Planner<'_> {
             let before = earlier.remove(&log.partitions[0].dir);
             let plans =
                 log.partitions.iter().enumerate().map(async |(number, saved)| match self.options.until {
-                    Some(until) => {
+                    // Its older rows may have been written again after that time.
+                    Some(until) if log.name != LogName::GROUPS => {
                         self.up_to(until, &log.name, saved, before.and_then(|it| it.partitions.get(number)))
                             .await
                     }
-                    None => self.whole(saved, saved.bounds.start).await,
+                    _ => self.whole(saved, saved.bounds.start).await,
                 });
             let plans = each(COPIES_MAX, plans).await?;
             let found = plans.iter().enumerate().filter_map(|(number, it)| Some((number, it.gap.as_ref()?)));
@@ -279,7 +283,16 @@ impl Planner<'_> {
         let spec = LogSpec { partitions: partitions.len() as u32, replicas: Some(saved.replicas), settings };
         // An operator's copy does not count for the owner's quota.
         let owner = if name == saved.name { saved.owner } else { PrincipalId::NONE };
-        LogPlan { name, owner, spec, partitions, mark }
+        let mut properties = saved.properties.clone();
+        if self.options.log.is_some() {
+            properties.remove(LogInfo::TOPIC_ID);
+        } else if self.has_groups {
+            // The offsets of consumer groups name their topics by id.
+            properties
+                .entry(LogInfo::TOPIC_ID.into())
+                .or_insert(saved.partitions[0].dir.split('/').nth(1).unwrap_or_default().into());
+        }
+        LogPlan { name, owner, spec, properties, partitions, mark }
     }
 
     /// Plans a partition as it was saved. Its chunks lead back towards `floor`.
@@ -404,6 +417,17 @@ impl LogPlan {
     /// An id for the new log. The core refuses that of a deleted log, so a part of it is random.
     pub(crate) fn id(&self, random: u64) -> LogId {
         LogId(u128::from(self.mark) << 64 | u128::from(random))
+    }
+
+    pub(crate) fn creation(&self, random: u64) -> Command {
+        let (name, properties) = (self.name.clone(), self.properties.clone());
+        Command::CreateTopic {
+            log: self.id(random),
+            name,
+            spec: self.spec,
+            sites: Default::default(),
+            properties,
+        }
     }
 
     pub(crate) fn has_made(&self, log: LogId) -> bool {

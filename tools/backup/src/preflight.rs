@@ -5,7 +5,7 @@
 
 use crate::manifest::SavedCore;
 use crate::nodes::Nodes;
-use crate::plan::{PartitionPlan, Plan, RestoreOptions, iso_time};
+use crate::plan::{LogPlan, PartitionPlan, Plan, RestoreOptions, iso_time};
 use crate::remote::RemotePartition;
 use crate::{COPIES_MAX, Error, Progress, REQUESTS_MAX, Result, Store, each};
 use serde::Serialize;
@@ -52,13 +52,16 @@ impl Rehearsal {
                 Some(log) => _ = rehearsal.apply(&Command::DeleteLog { log, force: true })?,
                 None => {}
             }
-            let (id, name) = (log.id(0), &log.name);
-            let create =
-                |spec| Command::CreateLog { log: id, name: name.clone(), spec, sites: sites.clone() };
-            let mut created = rehearsal.apply(&create(log.spec))?;
+            let name = &log.name.clone();
+            let create = |log: &LogPlan| {
+                let mut command = log.creation(0);
+                command.sites_mut().into_iter().for_each(|it| it.clone_from(&sites));
+                command
+            };
+            let mut created = rehearsal.apply(&create(log))?;
             if let Outcome::LogRefused(LogRefusal::TooFewNodes { nodes, .. }) = created {
                 log.spec.replicas = Some(nodes);
-                created = rehearsal.apply(&create(log.spec))?;
+                created = rehearsal.apply(&create(log))?;
             }
             if let Outcome::LogRefused(why) = created {
                 return refuse(

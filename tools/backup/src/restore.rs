@@ -229,7 +229,7 @@ impl<'a> RestoreTarget<'a> {
             Some(log) => self.remove_unused(log).await?,
             None => {}
         }
-        let create = Command::create_log(plan.id(random(self.client)), &plan.name, plan.spec);
+        let create = plan.creation(random(self.client));
         self.command(&plan.name, create).await?.ok_or_else(|| deleted(&plan.name))
     }
 

@@ -218,8 +218,9 @@ impl Store {
     pub(crate) async fn headers(&self, file: &BackupFile) -> Result<Vec<RecordHeader>> {
         let content = self.content(file).await?;
         let header = |(_, header, payload): (_, RecordHeader, &[u8])| {
-            Some(header)
-                .filter(|it| it.kind != tidelog_types::RecordKind::Data || it.batch.check(payload).is_ok())
+            Some(header).filter(|it| {
+                it.kind != tidelog_types::RecordKind::Data || it.batch.check_stored(payload).is_ok()
+            })
         };
         let headers: Option<Vec<_>> =
             tidelog_types::record::records(&content).map(|it| header(it.ok()?)).collect();

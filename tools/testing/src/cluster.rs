@@ -94,8 +94,14 @@ impl TestCluster {
     /// # Panics
     /// If the node is down.
     pub fn replica(&self, node: NodeId, partition: PartitionId) -> LocalReplica {
+        self.parts(node).1.replica(partition)
+    }
+
+    /// The configuration and the handles of a running node.
+    #[doc(hidden)]
+    pub fn parts(&self, node: NodeId) -> (&Config, &tidelog::internal::engine::Handles) {
         let handles = self.nodes.running.get(&node.0).and_then(|process| process.handles.as_ref());
-        handles.unwrap_or_else(|| panic!("node {node} is down")).replica(partition)
+        (&self.configs[&node.0], handles.unwrap_or_else(|| panic!("node {node} is down")))
     }
 
     /// Whether a node runs.

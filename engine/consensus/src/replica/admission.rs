@@ -12,10 +12,10 @@ use super::rules::AdmissionRules;
 use super::{Replica, RoleState};
 use crate::effects::{Effects, LogOpKind};
 use crate::proposal::{Admitted, Proposal, Receipt, Refused};
-use crate::state::sessions::{SequenceStatus, SessionSlot};
+use crate::state::sessions::{PRODUCER_LIFE_MS, SequenceStatus, SessionSlot};
 use tidelog_types::{
-    Clock, Control, Fence, Generation, Index, Offset, Position, RecordKind, ReplicatedMs, SessionId,
-    SessionKey, SessionRef, SessionTerms, Ticket,
+    BatchHead, Clock, Control, Fence, Generation, Index, KeyKind, Offset, Position, ProducerSequence,
+    RecordKind, ReplicatedMs, SessionId, SessionKey, SessionRef, SessionTerms, Ticket,
 };
 
 /// The number of entries by which trims and deletions may exceed the limit on uncommitted entries.
@@ -89,12 +89,18 @@ impl ProposalRun<'_> {
             return Err(Refused::Restoring);
         }
         match proposal {
-            Proposal::Append { batch, session, fence, expect, record_bytes, payload_crc } => {
+            Proposal::Append { batch, mut session, fence, expect, record_bytes, payload_crc } => {
                 assert!(batch.count > 0, "the caller refuses an empty batch");
+                let (mut tag, mut producer_sequence) = (payload_crc, 0);
+                if let Some(request) = session.as_mut().filter(|_| batch.format == BatchHead::KAFKA) {
+                    let claim = ProducerSequence::from(request.sequence);
+                    *request = replica.log.sessions().number_batch(request.session, claim, batch.count);
+                    (tag, producer_sequence) = (claim.first, claim.first);
+                }
                 // A retry is answered first. Its own first attempt could make the other checks fail.
                 if let Some(request) = session
                     && let Some(receipt) =
-                        replica.retried(clock, request, fence, (payload_crc, batch.count), effects)?
+                        replica.retried(clock, request, fence, (tag, batch.count), effects)?
                 {
                     return Ok(Admitted::Known(receipt));
                 }
@@ -103,6 +109,7 @@ impl ProposalRun<'_> {
                 let entry = NewEntry {
                     kind: RecordKind::Data,
                     session,
+                    producer_sequence,
                     fence,
                     batch,
                     control,
@@ -209,7 +216,7 @@ impl Replica {
         clock: Clock,
         request: SessionRef,
         fence: Option<Fence>,
-        (payload_crc, count): (u32, u32),
+        (tag, count): (u32, u32),
         effects: &mut Effects,
     ) -> Result<Option<Receipt>, Refused> {
         let at = self.next_timestamp(clock);
@@ -224,7 +231,7 @@ impl Replica {
             SequenceStatus::Expired => return Err(self.expired(clock, request.session, at, effects)),
         };
         let first = self.log.sessions().summary(request).ok_or(Refused::SequenceTooOld)?;
-        if (first.payload_crc, first.count.get()) != (payload_crc, count) {
+        if (first.tag, first.count.get()) != (tag, count) {
             return Err(Refused::SequenceReused { offset: first.offset });
         }
         // An answer with a wrong generation would be useless as a token, and would name a wrong era.
@@ -273,6 +280,13 @@ impl Replica {
         if sessions.is_retired(key, now) {
             return Err(Refused::SessionExpired);
         }
+        let producer_ms = (terms.key == KeyKind::Producer)
+            .then(|| SessionSlot::default().expiry_ms(self.config.session_expiry).max(PRODUCER_LIFE_MS));
+        if let Some(expiry_ms) = producer_ms
+            && let evicts @ Some(_) = sessions.earlier_epoch(key, now)?
+        {
+            return Ok(Decision::Enter(Control::Session { key, expiry_ms, terms, evicts }));
+        }
         let room = SessionSlot::find(
             sessions,
             now,
@@ -280,7 +294,7 @@ impl Replica {
             self.log.newest_state().writer().is_some(),
             self.environment.shares_sessions.then_some(key),
         )?;
-        let expiry_ms = room.expiry_ms(self.config.session_expiry);
+        let expiry_ms = producer_ms.unwrap_or(room.expiry_ms(self.config.session_expiry));
         Ok(Decision::Enter(Control::Session { key, expiry_ms, terms, evicts: room.evicts }))
     }
 

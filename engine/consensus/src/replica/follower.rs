@@ -13,7 +13,6 @@ use crate::effects::{Effects, LogOpKind, Outgoing, TroubleEvent};
 use crate::membership::Member;
 use crate::message::{Append, AssertingMessage, Entries, FreeMessage};
 use crate::proposal::Refused;
-use tidelog_types::limits::RECORDS_MAX;
 use tidelog_types::{
     BatchHead, Clock, Control, EntryMeta, Generation, Import, Index, Monotonic, NodeId, Position, RecordKind,
     ReplicatedMs, Ticket,
@@ -366,7 +365,7 @@ pub(super) fn has_valid_content(entry: &EntryMeta) -> bool {
     let is_bare = || entry.batch == BatchHead::NONE && entry.session.is_none();
     entry.offset.0 <= NUMBER_MAX
         && match (entry.kind, &entry.control) {
-            (RecordKind::Data, Control::None) => (1..=RECORDS_MAX).contains(&entry.batch.count),
+            (RecordKind::Data, Control::None) => entry.batch.has_valid_count(),
             (RecordKind::Noop | RecordKind::Configuration, Control::None) => is_bare(),
             // When a log start is committed, everything that it releases must be committed too.
             (RecordKind::LogStart, Control::LogStart { index, offset }) => {
@@ -381,6 +380,7 @@ pub(super) fn has_valid_content(entry: &EntryMeta) -> bool {
 mod tests {
     use super::*;
     use crate::fixtures::{entry, log_start, position, session, with};
+    use tidelog_types::limits::RECORDS_MAX;
     use tidelog_types::{Offset, ReplicatedMs, Sequence, SessionId, SessionRef};
 
     fn append(prev: Position, count: u64) -> Append {

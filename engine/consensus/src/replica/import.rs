@@ -56,7 +56,16 @@ impl Replica {
         }
         let &EntryMeta { kind, batch, payload_crc, timestamp, .. } = saved;
         let fence = if let Control::Import(Import::Token(fence)) = control { Some(fence) } else { None };
-        let entry = NewEntry { kind, session: None, fence, batch, control, record_bytes, payload_crc };
+        let entry = NewEntry {
+            kind,
+            session: None,
+            producer_sequence: 0,
+            fence,
+            batch,
+            control,
+            record_bytes,
+            payload_crc,
+        };
         let entry = match kind {
             RecordKind::Data => self.extend_at(clock, entry, Some(timestamp)),
             _ => self.extend(clock, entry),

@@ -44,6 +44,7 @@ const SAMPLES_MAX: usize = 32;
 pub(super) struct NewEntry {
     pub(super) kind: RecordKind,
     pub(super) session: Option<SessionRef>,
+    pub(super) producer_sequence: u32,
     pub(super) fence: Option<Fence>,
     pub(super) batch: BatchHead,
     pub(super) control: Control,
@@ -57,6 +58,7 @@ impl NewEntry {
         NewEntry {
             kind: control.kind().unwrap_or(RecordKind::Noop),
             session: None,
+            producer_sequence: 0,
             fence: None,
             batch: BatchHead::NONE,
             control,
@@ -179,13 +181,15 @@ impl Replica {
     ) -> EntryMeta {
         self.note_activity(clock);
         let RoleState::Leader(leader) = &mut self.state else { panic!("only a leader makes entries") };
-        let NewEntry { kind, session, fence, batch, control, record_bytes, payload_crc } = entry;
+        let NewEntry { kind, session, producer_sequence, fence, batch, control, record_bytes, payload_crc } =
+            entry;
         let last = self.log.last();
         let entry = EntryMeta {
             position: Position::new(last.index.next(), self.generation),
             prev_generation: last.generation,
             kind,
             session,
+            producer_sequence,
             fence,
             offset: self.log.next_offset().expect("a replica does not lead before it knows its next offset"),
             batch,

@@ -44,6 +44,7 @@ pub(crate) fn entries(prev: Position, generation: u64, count: u64) -> Vec<EntryM
         prev_generation: if n == 1 { prev.generation } else { Generation(generation) },
         kind: RecordKind::Data,
         session: None,
+        producer_sequence: 0,
         fence: None,
         offset: Offset(prev.index.0 + n - 1),
         batch: BatchHead::ONE,

@@ -21,6 +21,7 @@ fn entry(kind: RecordKind, index: u64, offset: u64, (prev, generation): (u64, u6
         prev_generation: Generation(prev),
         kind,
         session: None,
+        producer_sequence: 0,
         fence: None,
         offset: Offset(offset),
         batch: if kind == RecordKind::Data { BatchHead::framed(5) } else { BatchHead::NONE },

@@ -51,6 +51,7 @@ fn content() -> impl Strategy<Value = EntryMeta> {
             EntryMeta {
                 position: Position::ZERO,
                 prev_generation: Generation(0),
+                producer_sequence: 0,
                 kind,
                 session: session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) }),
                 fence: None,

@@ -5,7 +5,9 @@
 //! the same one.
 
 use super::PartitionMap;
-use crate::catalog::{FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, check_log_name};
+use crate::catalog::{
+    FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, Properties, check_log_name,
+};
 use crate::command::{ITEMS_MAX, Outcome};
 use crate::disks::DiskMark;
 use crate::loads::Loads;
@@ -14,10 +16,11 @@ use crate::query::LogView;
 use crate::table::PartitionEntry;
 use std::collections::BTreeMap;
 use tidelog_types::limits::{CURSORS_MAX, PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
-use tidelog_types::{Incarnation, LogId, LogName, NodeId, PartitionId, PrincipalId};
+use tidelog_types::{Incarnation, LogId, LogName, LogSettings, NodeId, PartitionId, PrincipalId};
 
 /// The number of replicas of a log whose creator names none, unless the cluster began with more.
 const REPLICAS_USUAL: u32 = 3;
+const PROPERTY_BYTES_MAX: usize = 2 << 10;
 
 /// The nodes of the cluster, as the core's leader saw them.
 type PlacementNodes = BTreeMap<NodeId, PlacementNode>;
@@ -41,7 +44,7 @@ impl PartitionMap {
         self.ids.draw(id.0 as u64);
         let spec = LogSpec { replicas: Some(self.replication), ..spec };
         // The configuration has checked the shape. A refusal must not keep other logs from being created.
-        _ = self.create_log(id, PrincipalId::NONE, LogName::DEFAULT.into(), spec, &sites);
+        _ = self.create_log(id, PrincipalId::NONE, LogName::DEFAULT.into(), spec, &sites, Properties::new());
         self.ids.rise_above(PARTITIONS_MAX);
         true
     }
@@ -54,6 +57,7 @@ impl PartitionMap {
         name: String,
         spec: LogSpec,
         sites: &PlacementNodes,
+        properties: Properties,
     ) -> Result<LogInfo, LogRefusal> {
         check_log_name(&name)?;
         match self.catalog.named(&name) {
@@ -68,7 +72,7 @@ impl PartitionMap {
         }
         let replicas = self.replication.max(REPLICAS_USUAL).min(self.hosts(sites).max(1));
         self.shape(
-            LogInfo { settings: spec.settings, ..LogInfo::new(id, name, owner, 0, replicas) },
+            LogInfo { settings: spec.settings, properties, ..LogInfo::new(id, name, owner, 0, replicas) },
             spec,
             sites,
         )
@@ -104,6 +108,28 @@ impl PartitionMap {
             self.catalog.set_first_cursors(id, cursors.take(CURSORS_MAX).collect());
         }
         Ok(log)
+    }
+
+    pub(super) fn alter_topic(
+        &mut self,
+        id: LogId,
+        expected: u64,
+        settings: LogSettings,
+        properties: Properties,
+    ) -> Result<LogInfo, LogRefusal> {
+        let log = self
+            .catalog
+            .get(id)
+            .filter(|log| log.state != LogState::Deleting)
+            .ok_or(LogRefusal::NotFound)?
+            .clone();
+        if (settings, &properties) == (log.settings, &log.properties) {
+            return Ok(log);
+        } else if expected != log.version {
+            return Err(LogRefusal::Changed { version: log.version });
+        }
+        let spec = LogSpec { settings, ..log.spec() };
+        self.shape(LogInfo { properties, ..log }, spec, &PlacementNodes::new())
     }
 
     /// The cursors that a partition writes before its first settings.
@@ -180,6 +206,17 @@ impl PartitionMap {
         }
         if spec.settings.suspended > log.settings.suspended {
             return invalid(format!("the log {} exists, and only a new log can be restored", log.name));
+        }
+        if log.is_compact() && spec.settings.has_retention() {
+            return invalid(format!(
+                "the log {} has cleanup.policy=compact, so it keeps every record: change that first",
+                log.name
+            ));
+        }
+        if log.properties.iter().map(|(name, value)| 32 + name.len() + value.len()).sum::<usize>()
+            > PROPERTY_BYTES_MAX
+        {
+            return invalid(format!("the properties of a log have at most {PROPERTY_BYTES_MAX} bytes"));
         }
         let largest = spec.settings.record_bytes_max;
         if !(1..=PAYLOAD_BYTES_MAX).contains(&(largest as usize)) {

@@ -325,7 +325,9 @@ fn decode_other(header: &FrameHeader, payload: Bytes) -> Result<ClientCall, Wire
     let partition = PartitionId(partition);
     let request = match header.kind {
         FrameKind::OpenSession => {
-            let terms = SessionTerms::from_number(c).ok_or(WireError::Field("terms of a session"))?;
+            let terms = SessionTerms::from_number(c)
+                .filter(|it| it.key != tidelog_types::KeyKind::Producer)
+                .ok_or(WireError::Field("terms of a session"))?;
             Request::Write(Write::OpenSession {
                 partition,
                 key: SessionKey(u128::from(b) << 64 | u128::from(a)),

@@ -92,7 +92,7 @@ impl Sessions {
             put_runs(out, session);
             put(out, session.sums.len() as u64);
             for sum in &session.sums {
-                put(out, sum.map_or(0, |sum| u64::from(sum.count.get()) << 32 | u64::from(sum.payload_crc)));
+                put(out, sum.map_or(0, |sum| u64::from(sum.count.get()) << 32 | u64::from(sum.tag)));
                 put(out, sum.map_or(0, |sum| sum.offset.0));
             }
         }
@@ -200,9 +200,7 @@ fn sums(input: &mut NumberReader<'_>, kept: u64) -> Result<VecDeque<Option<Reque
             let [sum, offset] = input.numbers()?;
             let half = |half: u64| u32::try_from(half & u64::from(u32::MAX)).unwrap_or(0);
             match NonZeroU32::new(half(sum >> 32)) {
-                Some(count) => {
-                    Ok(Some(RequestDigest { payload_crc: half(sum), count, offset: Offset(offset) }))
-                }
+                Some(count) => Ok(Some(RequestDigest { tag: half(sum), count, offset: Offset(offset) })),
                 None if sum == 0 && offset == 0 => Ok(None),
                 None => Err(WRONG),
             }

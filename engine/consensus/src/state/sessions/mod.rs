@@ -27,6 +27,7 @@ mod codec;
 mod compaction;
 mod fences;
 mod keys;
+mod producers;
 mod room;
 mod session;
 mod times;
@@ -36,6 +37,7 @@ use crate::state::index_set::IndexSet;
 use fences::Fences;
 pub use fences::{FENCES_MAX, OWN_FENCES_MAX};
 use keys::SessionKeys;
+pub(crate) use producers::PRODUCER_LIFE_MS;
 pub(crate) use room::SessionSlot;
 use session::{RequestDigest, Session, SessionEnd};
 use tidelog_types::memory::LazyBox;
@@ -619,9 +621,8 @@ mod tests {
         for i in 1..=last {
             sessions.apply(&EntryMeta { payload_crc: 5, ..data(1 + i, 1, i) }, Index(1 + i)).unwrap();
         }
-        let sum = |table: &Sessions, sequence| {
-            table.summary(request(1, sequence)).map(|it| (it.payload_crc, it.offset.0))
-        };
+        let sum =
+            |table: &Sessions, sequence| table.summary(request(1, sequence)).map(|it| (it.tag, it.offset.0));
         assert_eq!((at(&sessions, 1, 99), sum(&sessions, 99)), (SequenceStatus::TooOld, None));
         assert_eq!(
             (at(&sessions, 1, 101), sum(&sessions, 101)),

@@ -5,7 +5,7 @@
 
 use super::keys::EVICTED_KEYS_MAX;
 use super::session::Session;
-use super::{SESSIONS_MAX, Sessions};
+use super::{PRODUCER_LIFE_MS, SESSIONS_MAX, Sessions};
 use crate::proposal::Refused;
 use core::time::Duration;
 use tidelog_types::{Index, KeyKind, PrincipalId, ReplicatedMs, SessionId, SessionKey};
@@ -47,7 +47,7 @@ impl SessionSlot {
                 }
                 KeyKind::Named => named += 1,
                 KeyKind::Unstated => unstated += 1,
-                KeyKind::Random => random += 1,
+                KeyKind::Random | KeyKind::Producer => random += 1,
             }
         }
         let spare_keys = EVICTED_KEYS_MAX.saturating_sub(retired);
@@ -64,6 +64,7 @@ impl SessionSlot {
             KeyKind::Named => false,
             KeyKind::Unstated => spare_keys > 0,
             KeyKind::Random => true,
+            KeyKind::Producer => session.used.last().is_some_and(|used| used.0 + PRODUCER_LIFE_MS <= at.0),
         };
         let is_own = |it: &Session| owner.is_none() || it.key.map(PrincipalId::of_session) == owner;
         let open =

@@ -4,12 +4,15 @@ use super::times::TimestampIndex;
 use super::{RETRIES_KEPT, SequenceRun};
 use core::num::NonZeroU32;
 use std::collections::VecDeque;
-use tidelog_types::{Control, EntryMeta, Index, KeyKind, Offset, ReplicatedMs, SessionKey, SessionTerms};
+use tidelog_types::{
+    BatchHead, Control, EntryMeta, Index, KeyKind, Offset, ReplicatedMs, SessionKey, SessionTerms,
+};
 
 /// The checksum and the offsets of a request, with which its retries are compared and answered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RequestDigest {
-    pub(crate) payload_crc: u32,
+    /// The payload's checksum, or a Kafka producer's number of the first record.
+    pub(crate) tag: u32,
     pub(crate) count: NonZeroU32,
     pub(crate) offset: Offset,
 }
@@ -17,7 +20,9 @@ pub(crate) struct RequestDigest {
 impl RequestDigest {
     pub(super) fn of(entry: &EntryMeta) -> RequestDigest {
         let count = NonZeroU32::new(entry.batch.count).unwrap_or(NonZeroU32::MIN);
-        RequestDigest { payload_crc: entry.payload_crc, count, offset: entry.offset }
+        let tag =
+            if entry.batch.format == BatchHead::KAFKA { entry.producer_sequence } else { entry.payload_crc };
+        RequestDigest { tag, count, offset: entry.offset }
     }
 }
 
@@ -95,7 +100,11 @@ impl Session {
             return Some(ReplicatedMs(expiry.0.saturating_add(TAKE_OVER_KNOWN_MS)));
         }
         let is_evicted = self.ending.is_some_and(|ending| ending.is_eviction);
-        (is_evicted && self.terms.key != KeyKind::Random).then_some(expiry)
+        (is_evicted && self.terms.key != KeyKind::Random && !self.is_producer()).then_some(expiry)
+    }
+
+    pub(super) fn is_producer(&self) -> bool {
+        self.terms.key == KeyKind::Producer
     }
 
     /// The entry of the newest request.
