@@ -1,8 +1,8 @@
 //! The command line: names, flags and examples. Scripts rely on them.
 
 use crate::commands::{
-    access, append, backup, bench, cluster, config, cursor, debug, demo, dev, doctor, init, keys, leader,
-    leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, tune, wal,
+    access, append, backup, bench, cluster, config, cursor, debug, demo, dev, doctor, group, init, keys,
+    leader, leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, tune, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -73,6 +73,9 @@ pub(crate) enum Command {
     /// Set, list and delete cursors: named offsets that hold records back
     #[command(subcommand, after_help = cursor::EXAMPLES)]
     Cursor(cursor::Command),
+    /// Show the consumer groups of Kafka's clients, with their members and lag
+    #[command(subcommand, after_help = group::EXAMPLES)]
+    Group(group::Command),
     /// Show a summary of the cluster, or every replica in detail
     #[command(after_help = status::EXAMPLES)]
     Status(status::Args),
@@ -171,6 +174,7 @@ impl Command {
             Command::Serve(args) => serve::run(args),
             Command::Log(command) => log::run(command),
             Command::Cursor(command) => cursor::run(command),
+            Command::Group(command) => group::run(command),
             Command::Append(args) => append::run(args),
             Command::Read(args) => read::run(args),
             Command::Tail(args) => tail::run(args),

@@ -59,6 +59,7 @@ impl std::fmt::Display for Finding {
 
 fn advice(kind: &str) -> &'static str {
     match kind {
+        "no_kafka_gateway" => "Set kafka.listen on all nodes, and restart those that lack it.",
         "two_logs" => "Stop the node that was given up. `tidelog recover plan` names all such nodes.",
         "unavailable" => {
             "Bring the missing nodes back. If they are lost for good, run `tidelog recover plan`."
@@ -161,6 +162,15 @@ impl Health {
         findings.extend(view.held_healing());
         findings.extend(view.missing_states());
         findings.extend(view.differences());
+        let lacking = BTreeSet::from_iter(
+            view.up.values().filter(|it| !it.settings.contains_key("kafka.listen")).map(|it| it.node),
+        );
+        if (1..view.up.len()).contains(&lacking.len()) {
+            let text =
+                format!("Kafka clients cannot reach the partitions that are led by {}", nodes_text(&lacking));
+
+            findings.push(Finding::new(Severity::Warning, "no_kafka_gateway", lacking, text, 0));
+        }
         findings.extend(view.same_machines());
         findings.sort_by_key(|finding| finding.severity);
         Health {
@@ -509,7 +519,7 @@ impl<'a> ClusterView<'a> {
                 .settings
                 .iter()
                 .map(|(key, value)| (&**key, value))
-                .filter(|(key, _)| !key.starts_with("admin."));
+                .filter(|(key, _)| !key.starts_with("admin.") && *key != "kafka.listen");
             for (key, value) in settings.chain([("the version", &node.version)]) {
                 values.entry(key).or_default().entry(value).or_default().insert(node.node);
             }

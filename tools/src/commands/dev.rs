@@ -17,6 +17,7 @@ use tidelog_launcher::LocalCluster;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog dev
+  tidelog dev --kafka
   tidelog dev -n 5 --dir five --port 7201
 
 The cluster runs until Ctrl-C. The examples of the other commands work against it, from a second terminal. Each node is a \
@@ -37,16 +38,22 @@ pub(crate) struct Args {
     /// Port of node 1 on 127.0.0.1. The other nodes follow it. The metrics of a node are 79 ports higher
     #[arg(long, value_name = "PORT", default_value_t = 7101, value_parser = clap::value_parser!(u16).range(1..=65_000))]
     port: u16,
+    /// Serve Kafka's clients too: node 1 on this port, and the other nodes on the following ones
+    #[arg(long, value_name = "PORT", num_args = 0..=1, default_missing_value = "9092", value_parser = clap::value_parser!(u16).range(1..=65_000))]
+    kafka: Option<u16>,
     #[command(flatten)]
     output: OutputArgs,
 }
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     // The other nodes would wait for one that cannot listen.
-    for port in (args.port..args.port + args.nodes).flat_map(|port| [port, port + ADMIN_PORT_OFFSET]) {
+    let kafka = args.kafka.into_iter().flat_map(|first| first..first + args.nodes);
+    for port in
+        (args.port..args.port + args.nodes).flat_map(|port| [port, port + ADMIN_PORT_OFFSET]).chain(kafka)
+    {
         TcpListener::bind(("127.0.0.1", port)).map_err(|error| {
             Failure::failed(format!("cannot listen on 127.0.0.1:{port}: {error}"))
-                .advise("stop the program that listens there, or give another --port")
+                .advise("stop the program that listens there, or give another --port or --kafka")
         })?;
     }
     let temporary = || std::env::temp_dir().join(format!("tidelog-dev-{:08x}", tidelog_io::random() as u32));
@@ -113,6 +120,13 @@ fn serve(args: &Args, dir: &Path) -> Result<(), Failure> {
     for node in cluster.nodes() {
         let admin = format!("[admin]\nlisten = \"{}\"\n", admin_address(cluster.address(node)));
         cluster.add_section(node, &admin).map_err(Failure::failed)?;
+        if let Some(before) = args.kafka.map(|first| u64::from(first) - 1) {
+            let kafka = format!(
+                "[kafka]\nlisten = \"127.0.0.1:{}\"\nadvertise = \"{{host}}:{{{before}+id}}\"\nrebalance_delay = \"0s\"\n",
+                before + node
+            );
+            cluster.add_section(node, &kafka).map_err(Failure::failed)?;
+        }
     }
     let started = cluster.start_stopped();
     IS_UP.store(true, Ordering::SeqCst);
@@ -154,12 +168,14 @@ fn announce(args: &Args, dir: &Path, cluster: &LocalCluster) -> std::io::Result<
         text += &format!("  node {node}  {address}  http://{admin}/metrics  pid {pid}\n");
         nodes.push(json!({ "node": node, "address": address, "admin": admin, "pid": pid }));
     }
+    let kafka = args.kafka.map(|port| format!("127.0.0.1:{port}"));
+    text.extend(kafka.iter().map(|address| format!("Kafka's clients connect to {address}\n")));
     let addresses = cluster.contact();
     text += &format!(
         "\nIn another terminal:\n  export TIDELOG_CLUSTER={addresses}\n  echo hello | tidelog append\n  tidelog read\n\nCtrl-C stops the cluster."
     );
     args.output.print(
-        &json!({ "event": "ready", "addresses": addresses, "dir": dir.to_string_lossy(), "nodes": nodes }),
+        &json!({ "event": "ready", "addresses": addresses, "dir": dir.to_string_lossy(), "nodes": nodes, "kafka": kafka }),
         text,
     )
 }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use tidelog::logs::{LogChange, LogInfo};
 use tidelog::writes::Authority;
 use tidelog::{Cluster, Error, Log, LogOptions, Partition, RequestError};
+use tidelog_metadata::Properties;
 use tidelog_net::Client;
 use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
 use tidelog_types::{At, CursorName, LogName, LogSettings, PartitionId, Suspended};
@@ -443,6 +444,10 @@ struct LogLine<'a> {
     state: String,
     partition_count: u32,
     settings: Settings,
+    #[serde(skip_serializing_if = "Properties::is_empty")]
+    properties: &'a Properties,
+    #[serde(skip)]
+    is_compact: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     partitions: Vec<PartitionLine>,
 }
@@ -485,6 +490,8 @@ impl LogLine<'_> {
             state: format!("{:?}", info.state).to_lowercase(),
             partition_count: info.partitions.len(),
             settings: Settings { replicas: info.replicas, enforced: info.settings },
+            properties: &info.properties,
+            is_compact: info.is_compact() && info.name != LogName::GROUPS,
             partitions: Vec::new(),
         }
     }
@@ -494,9 +501,14 @@ impl LogLine<'_> {
             count(self.partition_count.into(), "partition"),
             count(self.settings.replicas.into(), "replica"),
         );
+        let compact = if self.is_compact {
+            ", cleanup.policy=compact (it grows, and tombstones erase nothing)"
+        } else {
+            ""
+        };
         let deleting = if self.state == "deleting" { ", being deleted" } else { "" };
         format!(
-            "{}: {partitions}, {replicas}, {}{deleting}",
+            "{}: {partitions}, {replicas}, {}{compact}{deleting}",
             self.name,
             settings_words(&self.settings.enforced)
         )

@@ -12,6 +12,7 @@ pub(crate) mod debug;
 pub(crate) mod demo;
 pub(crate) mod dev;
 pub(crate) mod doctor;
+pub(crate) mod group;
 pub(crate) mod init;
 pub(crate) mod keys;
 pub(crate) mod leader;

@@ -139,17 +139,26 @@ struct RecordLine {
     generation: u64,
     timestamp_ms: u64,
     payload: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kafka: Option<serde_json::Value>,
 }
 
 impl RecordLine {
     fn of(record: &Record) -> RecordLine {
+        let base64 = |bytes: &[u8]| base64::engine::general_purpose::STANDARD.encode(bytes);
+        let kafka = record.kafka.as_ref().map(|it| {
+let headers = Vec::from_iter(it.headers().map(|(name, value)| (String::from_utf8_lossy(name), value.map(base64))));
+let (key, is_tombstone) = (it.key.as_deref().map(base64), it.value.is_none());
+serde_json::json!({ "key": key, "headers": headers, "timestamp_ms": it.timestamp_ms, "tombstone": is_tombstone })
+});
         RecordLine {
             offset: record.offset.get(),
             era: record.generation.era().get(),
             index: record.index.get(),
             generation: record.generation.get(),
             timestamp_ms: record.timestamp.get(),
-            payload: base64::engine::general_purpose::STANDARD.encode(&record.payload),
+            payload: base64(&record.payload),
+            kafka,
         }
     }
 }

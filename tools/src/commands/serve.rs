@@ -63,6 +63,8 @@ struct ReadyLine {
     addresses: Vec<SocketAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     admin: Option<SocketAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kafka: Option<SocketAddr>,
     recovered_ms: u64,
     recovery: String,
 }
@@ -122,6 +124,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     config.as_later_version = args.as_later_version;
     tracing::info!(directory = %config.node.data_dir.display(), "opening");
     let (port, admin) = AdminPort::start(&config)?;
+    let kafka = tidelog_kafka::Port::bind(&config).map_err(Failure::failed)?;
     let begun = tidelog_bench::clock::now();
     let engine = tidelog_net::open(config).map_err(Failure::failed)?;
     let recovered_ms =
@@ -131,9 +134,14 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let ready = engine.ready().clone();
     let serves =
         engine.wait_serving(|why| announcer.say(&WaitingLine { event: "waiting", node, why })).wait();
+    let kafka = kafka
+        .filter(|_| serves.is_ok())
+        .map(|port| port.start(&engine))
+        .transpose()
+        .map_err(Failure::failed)?;
     let addresses = ready.address.into_iter().collect();
     let serving =
-        ReadyLine { event: "ready", node, addresses, admin, recovered_ms, recovery: ready.recovery };
+        ReadyLine { event: "ready", node, addresses, admin, kafka, recovered_ms, recovery: ready.recovery };
     // A node that was stopped while it waited was never ready.
     if serves.is_ok() {
         // The node knows its peers now. A file that stays only names further addresses to try.

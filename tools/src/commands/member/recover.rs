@@ -208,6 +208,7 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     }
     if !args.dry_run && changed.contains(&PartitionId::CORE.get()) {
         args.of.output.sum_up("the retention of recovered logs is suspended: check `tidelog log list`, and run `tidelog log alter NAME --resume-retention`")?;
+        args.of.output.sum_up("Kafka consumers of these logs may be ahead of the new ends: reset their offsets before producers go on")?;
     }
     args.of.output.sum_up(match args.dry_run {
         true => format!(

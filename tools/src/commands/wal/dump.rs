@@ -376,6 +376,9 @@ impl Dump {
         let preview = match (self.output, self.payload, &whole) {
             (Output::Json, ..) | (Output::Text, Some(Encoding::None), _) => String::new(),
             (Output::Text, _, Some(whole)) => whole.clone(),
+            (Output::Text, _, None) if header.batch.format == tidelog_types::BatchHead::KAFKA => {
+                "a Kafka batch".into()
+            }
             (Output::Text, _, None) if header.batch.count > 1 => {
                 format!("{} and more", preview(header.batch.records(payload).next().unwrap_or_default()))
             }

@@ -1,0 +1,135 @@
+//! [`Port`]: the threads and sockets of a gateway.
+
+use crate::{Gateway, Socket, Time};
+use bytes::BytesMut;
+use futures_util::future::LocalBoxFuture;
+use futures_util::{StreamExt, ready};
+use std::io::{self, IoSlice};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tidelog::Engine;
+use tidelog::config::{Config, SecurityMode};
+use tokio::net::TcpStream;
+
+/// The pause after a connection could not be accepted.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The socket of `kafka.listen`.
+pub struct Port {
+    listener: TcpListener,
+    config: Config,
+}
+
+impl Port {
+    /// Listens, if the configuration has a gateway.
+    ///
+    /// # Errors
+    /// If the address is taken, or would give all rights to other hosts.
+    pub fn bind(config: &Config) -> io::Result<Option<Port>> {
+        let Some(address) = &config.kafka.listen else { return Ok(None) };
+        let failed = |why: &dyn std::fmt::Display| {
+            io::Error::other(format!("cannot listen on {address} (kafka.listen): {why}"))
+        };
+        let listener = TcpListener::bind(address.to_string()).map_err(|error| failed(&error))?;
+        let (bound, mut config) = (listener.local_addr()?, config.clone());
+        if config.security.certificate.is_none()
+            && config.security.mode != SecurityMode::Open
+            && !bound.ip().to_canonical().is_loopback()
+        {
+            return Err(failed(
+                &"without TLS, only loopback is allowed. Set up TLS, or set security.mode = \"open\"",
+            ));
+        }
+        config.kafka.listen = Some(bound.into());
+        Ok(Some(Port { listener, config }))
+    }
+
+    /// Serves the clients of a node until the process ends. Returns the address.
+    ///
+    /// # Errors
+    /// If the certificates cannot be read, or a thread cannot be started.
+    pub fn start(self, engine: &Engine) -> io::Result<SocketAddr> {
+        let (Port { listener, config }, mut threads) = (self, Vec::new());
+        let (tls, address) =
+            (tidelog_net::internal::credentials(&config).map_err(io::Error::other)?, listener.local_addr()?);
+        let gateway =
+            Arc::new(Gateway::new(&config, engine.handles(), engine.cluster(), tls, Box::new(SystemTime)));
+        for _ in 0..config.kafka.threads {
+            let (gateway, (sender, accepted)) = (Arc::clone(&gateway), futures_channel::mpsc::channel(16));
+            threads.push(sender);
+            spawn(
+                "kafka",
+                Box::new(move || {
+                    Box::pin(accepted.for_each(move |(socket, remote)| {
+                        tokio::task::spawn_local(serve(Arc::clone(&gateway), socket, remote));
+                        std::future::ready(())
+                    }))
+                }),
+            )?;
+        }
+        spawn("kafka-groups", Box::new(move || Box::pin(async move { gateway.run().await })))?;
+        let acceptor = tokio::runtime::Builder::new_current_thread().build()?;
+        std::thread::Builder::new().name("kafka-accept".into()).spawn(move || {
+            for turn in (0..threads.len()).cycle() {
+                _ = acceptor.block_on(std::future::poll_fn(|cx| threads[turn].poll_ready(cx)));
+                match listener.accept() {
+                    Ok(accepted) => drop(threads[turn].try_send(accepted)),
+                    Err(_) => std::thread::park_timeout(ACCEPT_PAUSE),
+                }
+            }
+        })?;
+        Ok(address)
+    }
+}
+
+fn spawn(name: &str, main: Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    std::thread::Builder::new()
+        .name(name.into())
+        .spawn(move || tokio::task::LocalSet::new().block_on(&runtime, main()))
+        .map(drop)
+}
+
+async fn serve(gateway: Arc<Gateway>, socket: std::net::TcpStream, remote: SocketAddr) {
+    if let Ok(socket) =
+        socket.set_nonblocking(true).and(socket.set_nodelay(true)).and_then(|()| TcpStream::from_std(socket))
+    {
+        gateway.serve(&socket, remote).await;
+    }
+}
+
+impl Socket for TcpStream {
+    fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(self.poll_read_ready(cx))?;
+            match self.try_read_buf(buffer) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                read => return Poll::Ready(read),
+            }
+        }
+    }
+
+    fn poll_write(&self, cx: &mut Context<'_>, pieces: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(self.poll_write_ready(cx))?;
+            match self.try_write_vectored(pieces) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                sent => return Poll::Ready(sent),
+            }
+        }
+    }
+}
+
+struct SystemTime;
+
+impl Time for SystemTime {
+    fn sleep(&self, time: Duration) -> LocalBoxFuture<'_, ()> {
+        if time.is_zero() { Box::pin(tokio::task::yield_now()) } else { Box::pin(tokio::time::sleep(time)) }
+    }
+
+    fn wall_ms(&self) -> u64 {
+        std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+    }
+}

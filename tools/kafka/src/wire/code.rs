@@ -1,0 +1,133 @@
+//! Kafka's error codes, and the one that stands for each error of the engine.
+
+use super::{Decoder, Encoder, Wire};
+use tidelog::errors::{BusyReason, LogRefusal, UnavailableReason};
+use tidelog::{Error, Outcome, RequestError};
+
+/// An error code of the protocol.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Code(pub i16);
+
+#[allow(missing_docs, reason = "Kafka's own pages describe the codes")]
+impl Code {
+    pub const NONE: Code = Code(0);
+    pub const OFFSET_OUT_OF_RANGE: Code = Code(1);
+    pub const CORRUPT_MESSAGE: Code = Code(2);
+    pub const UNKNOWN_TOPIC_OR_PARTITION: Code = Code(3);
+    pub const LEADER_NOT_AVAILABLE: Code = Code(5);
+    pub const NOT_LEADER: Code = Code(6);
+    pub const REQUEST_TIMED_OUT: Code = Code(7);
+    pub const MESSAGE_TOO_LARGE: Code = Code(10);
+    pub const OFFSET_METADATA_TOO_LARGE: Code = Code(12);
+    pub const COORDINATOR_LOADING: Code = Code(14);
+    pub const COORDINATOR_NOT_AVAILABLE: Code = Code(15);
+    pub const NOT_COORDINATOR: Code = Code(16);
+    pub const INVALID_TOPIC: Code = Code(17);
+    pub const NOT_ENOUGH_REPLICAS: Code = Code(19);
+    pub const INVALID_REQUIRED_ACKS: Code = Code(21);
+    pub const ILLEGAL_GENERATION: Code = Code(22);
+    pub const INCONSISTENT_GROUP_PROTOCOL: Code = Code(23);
+    pub const INVALID_GROUP_ID: Code = Code(24);
+    pub const UNKNOWN_MEMBER_ID: Code = Code(25);
+    pub const INVALID_SESSION_TIMEOUT: Code = Code(26);
+    pub const REBALANCE_IN_PROGRESS: Code = Code(27);
+    pub const INVALID_COMMIT_OFFSET_SIZE: Code = Code(28);
+    pub const TOPIC_AUTHORIZATION_FAILED: Code = Code(29);
+    pub const GROUP_AUTHORIZATION_FAILED: Code = Code(30);
+    pub const CLUSTER_AUTHORIZATION_FAILED: Code = Code(31);
+    pub const UNSUPPORTED_VERSION: Code = Code(35);
+    pub const TOPIC_ALREADY_EXISTS: Code = Code(36);
+    pub const INVALID_PARTITIONS: Code = Code(37);
+    pub const INVALID_REPLICATION_FACTOR: Code = Code(38);
+    pub const INVALID_REPLICA_ASSIGNMENT: Code = Code(39);
+    pub const INVALID_CONFIG: Code = Code(40);
+    pub const INVALID_REQUEST: Code = Code(42);
+    pub const POLICY_VIOLATION: Code = Code(44);
+    pub const OUT_OF_ORDER_SEQUENCE: Code = Code(45);
+    pub const INVALID_PRODUCER_EPOCH: Code = Code(47);
+    pub const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: Code = Code(53);
+    pub const STORAGE_ERROR: Code = Code(56);
+    pub const NON_EMPTY_GROUP: Code = Code(68);
+    pub const GROUP_ID_NOT_FOUND: Code = Code(69);
+    pub const FETCH_SESSION_ID_NOT_FOUND: Code = Code(70);
+    pub const UNSUPPORTED_COMPRESSION_TYPE: Code = Code(76);
+    pub const MEMBER_ID_REQUIRED: Code = Code(79);
+    pub const GROUP_MAX_SIZE_REACHED: Code = Code(81);
+    pub const FENCED_INSTANCE_ID: Code = Code(82);
+    pub const GROUP_SUBSCRIBED_TO_TOPIC: Code = Code(86);
+    pub const INVALID_RECORD: Code = Code(87);
+    pub const UNKNOWN_TOPIC_ID: Code = Code(100);
+
+    pub(crate) fn because(self, why: impl ToString) -> Refusal {
+        Refusal { code: self, message: Some(why.to_string()) }
+    }
+
+    /// Whether a producer sends its batch again.
+    pub(crate) fn is_retriable(self) -> bool {
+        matches!(self.0, 2..=7 | 19 | 56)
+    }
+}
+
+impl Wire for Code {
+    fn read(input: &mut Decoder) -> Option<Code> {
+        i16::read(input).map(Code)
+    }
+    fn write(&self, out: &mut Encoder) {
+        self.0.write(out);
+    }
+}
+
+/// A code with its explanation. The default is no error.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Refusal {
+    pub(crate) code: Code,
+    pub(crate) message: Option<String>,
+}
+
+impl From<Code> for Refusal {
+    fn from(code: Code) -> Refusal {
+        Refusal { code, message: None }
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Refusal {
+        Code::from(error.clone()).because(error)
+    }
+}
+
+impl From<Error> for Code {
+    fn from(error: Error) -> Code {
+        use RequestError as E;
+        match error {
+            // All other codes tell a producer that its batch is not stored.
+            _ if error.outcome() != Outcome::NotDone => Code::REQUEST_TIMED_OUT,
+            Error::Refused(refusal) => match refusal {
+                E::Busy { reason: BusyReason::DiskFull, .. }
+                | E::Unavailable { reason: UnavailableReason::Unreadable, .. } => Code::STORAGE_ERROR,
+                E::SessionsFull { .. } => Code::NOT_ENOUGH_REPLICAS,
+                E::Truncated { .. } | E::BeyondEnd { .. } => Code::OFFSET_OUT_OF_RANGE,
+                E::LogDeleted => Code::UNKNOWN_TOPIC_OR_PARTITION,
+                E::TooLarge { .. } => Code::MESSAGE_TOO_LARGE,
+                E::SequenceGap { .. } => Code::OUT_OF_ORDER_SEQUENCE,
+                E::TokenTooOld { .. } => Code::INVALID_PRODUCER_EPOCH,
+                E::HeldByCursor { .. } => Code::REQUEST_TIMED_OUT,
+                E::Sealed { .. }
+                | E::FenceRequired
+                | E::QuotaExceeded { .. }
+                | E::Denied { .. }
+                | E::Invalid { .. } => Code::POLICY_VIOLATION,
+                _ => Code::NOT_LEADER,
+            },
+            Error::NoSuchLog { .. } | Error::Log(LogRefusal::NotFound) => Code::UNKNOWN_TOPIC_OR_PARTITION,
+            Error::InvalidName(_) | Error::Log(LogRefusal::BadName(_)) => Code::INVALID_TOPIC,
+            Error::Log(LogRefusal::Exists { .. } | LogRefusal::Deleting { .. }) => Code::TOPIC_ALREADY_EXISTS,
+            Error::Log(LogRefusal::TooFewNodes { .. }) => Code::INVALID_REPLICATION_FACTOR,
+            Error::Log(LogRefusal::TooManyPartitions { .. } | LogRefusal::Sealed { .. }) => {
+                Code::POLICY_VIOLATION
+            }
+            Error::Log(LogRefusal::Invalid(_)) => Code::INVALID_CONFIG,
+            _ => Code::REQUEST_TIMED_OUT,
+        }
+    }
+}

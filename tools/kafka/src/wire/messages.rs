@@ -1,0 +1,645 @@
+//! The requests that are served, and their answers. A field has its versions in brackets, and then its value in the others.
+//!
+//! Arrays that the gateway always leaves empty have a placeholder as their element.
+#![allow(missing_docs, reason = "Kafka's own pages describe the fields")]
+
+use super::{Api, Call, Code, Decoder, Encoder, Topic, Wire};
+use bytes::Bytes;
+
+macro_rules! or_default {
+    () => {
+        Default::default()
+    };
+    ($value:expr) => {
+        $value
+    };
+}
+
+macro_rules! messages {
+    ($($api:ident = $key:literal, versions $versions:expr, flexible from $flexible:literal {
+        $($name:ident { $($field:ident: $type:ty $([$within:pat])? $(= $default:expr)?,)* })*
+    })*) => {
+        pub const APIS: &[Api] = &[$($api::Request::API),*];
+
+        $(pub mod $api {
+            use super::*;
+
+            pub const KEY: i16 = $key;
+
+            impl Call for Request {
+                const API: Api = Api { key: KEY, versions: $versions, flexible_from: $flexible };
+                type Response = Response;
+            }
+
+            $(
+                #[derive(Clone, Debug)]
+                pub struct $name {
+                    $(pub $field: $type,)*
+                }
+
+                impl Default for $name {
+                    fn default() -> $name {
+                        $name { $($field: or_default!($($default)?),)* }
+                    }
+                }
+
+                impl Wire for $name {
+                    #[inline]
+                    fn read(input: &mut Decoder) -> Option<$name> {
+                        let mut message = $name::default();
+                        $(if true $(&& matches!(input.version, $within))? {
+                            message.$field = Wire::read(input)?;
+                        })*
+                        input.skip_tags().map(|()| message)
+                    }
+
+                    #[inline]
+                    fn write(&self, out: &mut Encoder) {
+                        $(if true $(&& matches!(out.version, $within))? {
+                            self.$field.write(out);
+                        })*
+                        out.no_tags();
+                    }
+                }
+            )*
+        })*
+    };
+}
+
+messages! {
+    produce = 0, versions 3..=9, flexible from 9 {
+        Request {
+            transactional_id: Option<String>,
+            acks: i16,
+            timeout_ms: i32,
+            topics: Vec<Topic<Partition>>,
+        }
+        Partition {
+            index: i32,
+            records: Option<Bytes>,
+        }
+        Response {
+            topics: Vec<Topic<Answer>>,
+            throttle_ms: i32,
+        }
+        Answer {
+            index: i32,
+            code: Code,
+            base_offset: i64 = -1,
+            append_time_ms: i64 = -1,
+            start_offset: i64 [5..] = -1,
+            record_errors: Vec<i32> [8..],
+            message: Option<String> [8..],
+        }
+    }
+
+    fetch = 1, versions 4..=12, flexible from 12 {
+        Request {
+            replica: i32 = -1,
+            max_wait_ms: i32,
+            min_bytes: i32,
+            max_bytes: i32,
+            isolation: i8,
+            session: i32 [7..],
+            session_epoch: i32 [7..] = -1,
+            topics: Vec<Topic<Partition>>,
+            forgotten: Vec<Topic<i32>> [7..],
+            rack: String [11..],
+        }
+        Partition {
+            index: i32,
+            leader_epoch: i32 [9..] = -1,
+            offset: i64,
+            last_epoch: i32 [12..] = -1,
+            start_offset: i64 [5..] = -1,
+            max_bytes: i32,
+        }
+        Response {
+            throttle_ms: i32,
+            code: Code [7..],
+            session: i32 [7..],
+            topics: Vec<Topic<Answer>>,
+        }
+        Answer {
+            index: i32,
+            code: Code,
+            end_offset: i64 = -1,
+            stable_offset: i64 = -1,
+            start_offset: i64 [5..] = -1,
+            aborted: Vec<i64>,
+            preferred_replica: i32 [11..] = -1,
+            records: Bytes,
+        }
+    }
+
+    list_offsets = 2, versions 1..=6, flexible from 6 {
+        Request {
+            replica: i32 = -1,
+            isolation: i8 [2..],
+            topics: Vec<Topic<Partition>>,
+        }
+        Partition {
+            index: i32,
+            leader_epoch: i32 [4..] = -1,
+            timestamp: i64,
+        }
+        Response {
+            throttle_ms: i32 [2..],
+            topics: Vec<Topic<Answer>>,
+        }
+        Answer {
+            index: i32,
+            code: Code,
+            timestamp: i64 = -1,
+            offset: i64 = -1,
+            leader_epoch: i32 [4..] = -1,
+        }
+    }
+
+    metadata = 3, versions 0..=11, flexible from 9 {
+        Request {
+            topics: Option<Vec<Wanted>>,
+            may_create: bool [4..] = true,
+            with_cluster_operations: bool [8..=10],
+            with_operations: bool [8..],
+        }
+        Wanted {
+            id: u128 [10..],
+            name: Option<String>,
+        }
+        Response {
+            throttle_ms: i32 [3..],
+            brokers: Vec<Broker>,
+            cluster: Option<String> [2..],
+            controller: i32 [1..],
+            topics: Vec<Answer>,
+            operations: i32 [8..=10] = i32::MIN,
+        }
+        Broker {
+            id: i32,
+            host: String,
+            port: i32,
+            rack: Option<String> [1..],
+        }
+        Answer {
+            code: Code,
+            name: String,
+            id: u128 [10..],
+            is_internal: bool [1..],
+            partitions: Vec<Partition>,
+            operations: i32 [8..] = i32::MIN,
+        }
+        Partition {
+            code: Code,
+            index: i32,
+            leader: i32,
+            leader_epoch: i32 [7..] = -1,
+            replicas: Vec<i32>,
+            in_sync: Vec<i32>,
+            offline: Vec<i32> [5..],
+        }
+    }
+
+    offset_commit = 8, versions 2..=8, flexible from 8 {
+        Request {
+            group: String,
+            generation: i32 = -1,
+            member: String,
+            instance: Option<String> [7..],
+            retention_ms: i64 [0..=4] = -1,
+            topics: Vec<Topic<Partition>>,
+        }
+        Partition {
+            index: i32,
+            offset: i64,
+            leader_epoch: i32 [6..] = -1,
+            metadata: Option<String>,
+        }
+        Response {
+            throttle_ms: i32 [3..],
+            topics: Vec<Topic<Answer>>,
+        }
+        Answer {
+            index: i32,
+            code: Code,
+        }
+    }
+
+    offset_fetch = 9, versions 1..=7, flexible from 6 {
+        Request {
+            group: String,
+            topics: Option<Vec<Topic<i32>>>,
+            require_stable: bool [7..],
+        }
+        Response {
+            throttle_ms: i32 [3..],
+            topics: Vec<Topic<Answer>>,
+            code: Code [2..],
+        }
+        Answer {
+            index: i32,
+            offset: i64 = -1,
+            leader_epoch: i32 [5..] = -1,
+            metadata: String,
+            code: Code,
+        }
+    }
+
+    find_coordinator = 10, versions 0..=3, flexible from 3 {
+        Request {
+            key: String,
+            key_type: i8 [1..],
+        }
+        Response {
+            throttle_ms: i32 [1..],
+            code: Code,
+            message: Option<String> [1..],
+            node: i32 = -1,
+            host: String,
+            port: i32 = -1,
+        }
+    }
+
+    join_group = 11, versions 0..=7, flexible from 6 {
+        Request {
+            group: String,
+            session_ms: i32,
+            rebalance_ms: i32 [1..] = -1,
+            member: String,
+            instance: Option<String> [5..],
+            protocol_type: String,
+            protocols: Vec<Protocol>,
+        }
+        Protocol {
+            name: String,
+            metadata: Bytes,
+        }
+        Response {
+            throttle_ms: i32 [2..],
+            code: Code,
+            generation: i32 = -1,
+            protocol_type: Option<String> [7..],
+            protocol: String,
+            leader: String,
+            member: String,
+            members: Vec<Member>,
+        }
+        Member {
+            id: String,
+            instance: Option<String> [5..],
+            metadata: Bytes,
+        }
+    }
+
+    heartbeat = 12, versions 0..=4, flexible from 4 {
+        Request {
+            group: String,
+            generation: i32,
+            member: String,
+            instance: Option<String> [3..],
+        }
+        Response {
+            throttle_ms: i32 [1..],
+            code: Code,
+        }
+    }
+
+    leave_group = 13, versions 0..=4, flexible from 4 {
+        Request {
+            group: String,
+            member: String [0..=2],
+            members: Vec<Member> [3..],
+        }
+        Member {
+            id: String,
+            instance: Option<String>,
+        }
+        Response {
+            throttle_ms: i32 [1..],
+            code: Code,
+            members: Vec<Answer> [3..],
+        }
+        Answer {
+            id: String,
+            instance: Option<String>,
+            code: Code,
+        }
+    }
+
+    sync_group = 14, versions 0..=5, flexible from 4 {
+        Request {
+            group: String,
+            generation: i32,
+            member: String,
+            instance: Option<String> [3..],
+            protocol_type: Option<String> [5..],
+            protocol: Option<String> [5..],
+            assignments: Vec<Assignment>,
+        }
+        Assignment {
+            member: String,
+            assignment: Bytes,
+        }
+        Response {
+            throttle_ms: i32 [1..],
+            code: Code,
+            protocol_type: Option<String> [5..],
+            protocol: Option<String> [5..],
+            assignment: Bytes,
+        }
+    }
+
+    describe_groups = 15, versions 0..=5, flexible from 5 {
+        Request {
+            groups: Vec<String>,
+            with_operations: bool [3..],
+        }
+        Response {
+            throttle_ms: i32 [1..],
+            groups: Vec<Answer>,
+        }
+        Answer {
+            code: Code,
+            group: String,
+            state: String,
+            protocol_type: String,
+            protocol: String,
+            members: Vec<Member>,
+            operations: i32 [3..] = i32::MIN,
+        }
+        Member {
+            id: String,
+            instance: Option<String> [4..],
+            client_id: String,
+            host: String,
+            metadata: Bytes,
+            assignment: Bytes,
+        }
+    }
+
+    list_groups = 16, versions 0..=4, flexible from 3 {
+        Request {
+            states: Vec<String> [4..],
+        }
+        Response {
+            throttle_ms: i32 [1..],
+            code: Code,
+            groups: Vec<Answer>,
+        }
+        Answer {
+            group: String,
+            protocol_type: String,
+            state: String [4..],
+        }
+    }
+
+    api_versions = 18, versions 0..=3, flexible from 3 {
+        Request {
+            software: String [3..],
+            software_version: String [3..],
+        }
+        Response {
+            code: Code,
+            apis: Vec<Versions>,
+            throttle_ms: i32 [1..],
+        }
+        Versions {
+            key: i16,
+            min: i16,
+            max: i16,
+        }
+    }
+
+    create_topics = 19, versions 2..=7, flexible from 5 {
+        Request {
+            topics: Vec<Wanted>,
+            timeout_ms: i32,
+            validate_only: bool,
+        }
+        Wanted {
+            name: String,
+            partitions: i32 = -1,
+            replicas: i16 = -1,
+            assignments: Vec<Assignment>,
+            configs: Vec<Setting>,
+        }
+        Assignment {
+            index: i32,
+            brokers: Vec<i32>,
+        }
+        Setting {
+            name: String,
+            value: Option<String>,
+        }
+        Response {
+            throttle_ms: i32,
+            topics: Vec<Answer>,
+        }
+        Answer {
+            name: String,
+            id: u128 [7..],
+            code: Code,
+            message: Option<String>,
+            partitions: i32 [5..] = -1,
+            replicas: i16 [5..] = -1,
+            configs: Vec<Config> [5..],
+        }
+        Config {
+            name: String,
+            value: Option<String>,
+            is_read_only: bool,
+            source: i8,
+            is_sensitive: bool,
+        }
+    }
+
+    delete_topics = 20, versions 1..=6, flexible from 4 {
+        Request {
+            topics: Vec<Wanted> [6..],
+            names: Vec<String> [0..=5],
+            timeout_ms: i32,
+        }
+        Wanted {
+            name: Option<String>,
+            id: u128,
+        }
+        Response {
+            throttle_ms: i32,
+            topics: Vec<Answer>,
+        }
+        Answer {
+            name: Option<String>,
+            id: u128 [6..],
+            code: Code,
+            message: Option<String> [5..],
+        }
+    }
+
+    delete_records = 21, versions 0..=2, flexible from 2 {
+        Request {
+            topics: Vec<Topic<Partition>>,
+            timeout_ms: i32,
+        }
+        Partition {
+            index: i32,
+            offset: i64,
+        }
+        Response {
+            throttle_ms: i32,
+            topics: Vec<Topic<Answer>>,
+        }
+        Answer {
+            index: i32,
+            start_offset: i64,
+            code: Code,
+        }
+    }
+
+    init_producer_id = 22, versions 0..=4, flexible from 2 {
+        Request {
+            transactional_id: Option<String>,
+            timeout_ms: i32,
+            producer: i64 [3..] = -1,
+            epoch: i16 [3..] = -1,
+        }
+        Response {
+            throttle_ms: i32,
+            code: Code,
+            producer: i64 = -1,
+            epoch: i16 = -1,
+        }
+    }
+
+    describe_configs = 32, versions 1..=4, flexible from 4 {
+        Request {
+            resources: Vec<Resource>,
+            with_synonyms: bool,
+            with_documentation: bool [3..],
+        }
+        Resource {
+            kind: i8,
+            name: String,
+            keys: Option<Vec<String>>,
+        }
+        Response {
+            throttle_ms: i32,
+            resources: Vec<Answer>,
+        }
+        Answer {
+            code: Code,
+            message: Option<String>,
+            kind: i8,
+            name: String,
+            configs: Vec<Config>,
+        }
+        Config {
+            name: String,
+            value: Option<String>,
+            is_read_only: bool,
+            source: i8,
+            is_sensitive: bool,
+            synonyms: Vec<String>,
+            value_type: i8 [3..],
+            documentation: Option<String> [3..],
+        }
+    }
+
+    create_partitions = 37, versions 0..=3, flexible from 2 {
+        Request {
+            topics: Vec<Wanted>,
+            timeout_ms: i32,
+            validate_only: bool,
+        }
+        Wanted {
+            name: String,
+            count: i32,
+            assignments: Option<Vec<Assignment>>,
+        }
+        Assignment {
+            brokers: Vec<i32>,
+        }
+        Response {
+            throttle_ms: i32,
+            topics: Vec<Answer>,
+        }
+        Answer {
+            name: String,
+            code: Code,
+            message: Option<String>,
+        }
+    }
+
+    delete_groups = 42, versions 0..=2, flexible from 2 {
+        Request {
+            groups: Vec<String>,
+        }
+        Response {
+            throttle_ms: i32,
+            groups: Vec<Answer>,
+        }
+        Answer {
+            group: String,
+            code: Code,
+        }
+    }
+
+    incremental_alter_configs = 44, versions 0..=1, flexible from 1 {
+        Request {
+            resources: Vec<Resource>,
+            validate_only: bool,
+        }
+        Resource {
+            kind: i8,
+            name: String,
+            changes: Vec<Change>,
+        }
+        Change {
+            name: String,
+            operation: i8,
+            value: Option<String>,
+        }
+        Response {
+            throttle_ms: i32,
+            resources: Vec<Answer>,
+        }
+        Answer {
+            code: Code,
+            message: Option<String>,
+            kind: i8,
+            name: String,
+        }
+    }
+
+    offset_delete = 47, versions 0..=0, flexible from 1 {
+        Request {
+            group: String,
+            topics: Vec<Topic<i32>>,
+        }
+        Response {
+            code: Code,
+            throttle_ms: i32,
+            topics: Vec<Topic<offset_commit::Answer>>,
+        }
+    }
+
+    describe_cluster = 60, versions 0..=0, flexible from 0 {
+        Request {
+            with_operations: bool,
+        }
+        Response {
+            throttle_ms: i32,
+            code: Code,
+            message: Option<String>,
+            cluster: String,
+            controller: i32,
+            brokers: Vec<Broker>,
+            operations: i32 = i32::MIN,
+        }
+        Broker {
+            id: i32,
+            host: String,
+            port: i32,
+            rack: Option<String>,
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! `tidelog group`: the consumer groups of Kafka's clients, read from their log.
+
+use super::log::{self, CommonArgs};
+use crate::failure::{Exit, Failure, allow_closed_stdout};
+use crate::output::count;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use tidelog::logs::Bounds;
+use tidelog::{Error, Log, RequestError};
+use tidelog_kafka::{StoredGroup, partition_of_group, read_groups};
+use tidelog_types::LogName;
+
+pub(crate) const EXAMPLES: &str = "Example:
+  tidelog group list --cluster 127.0.0.1:7101
+
+The members are those of the last completed rebalance. The lag is the number of records behind the committed offsets. With TLS, the \
+commands need an admin.";
+const DESCRIBE_EXAMPLES: &str = "Example:
+  tidelog group describe billing --cluster 127.0.0.1:7101";
+
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum Command {
+    /// List the groups, each with its number of members and its lag
+    #[command(after_help = EXAMPLES)]
+    List(CommonArgs),
+    /// Show the members of a group, and its offset and lag in each partition
+    #[command(after_help = DESCRIBE_EXAMPLES)]
+    Describe {
+        /// Name of the group
+        group: String,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+}
+
+#[derive(Serialize)]
+struct GroupLine {
+    group: String,
+    generation: i32,
+    /// It is unknown if a partition with an offset does not answer.
+    lag: Option<u64>,
+    members: Vec<MemberLine>,
+    partitions: Vec<PartitionLine>,
+}
+
+#[derive(Serialize)]
+struct MemberLine {
+    id: String,
+    instance: Option<String>,
+    client_id: String,
+    host: String,
+}
+
+#[derive(Serialize)]
+struct PartitionLine {
+    log: String,
+    partition: i32,
+    offset: Option<i64>,
+    end: Option<u64>,
+    lag: Option<u64>,
+    member: Option<String>,
+}
+
+/// A topic's id, and the extents of the partitions that answer.
+type Extents = (u128, Vec<Option<Bounds>>);
+
+pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
+    let (only, common) = match &command {
+        Command::List(common) => (None, common),
+        Command::Describe { group, common } => (Some(group), common),
+    };
+    let client = common.connect()?;
+    let open = |name: &str| match name.parse().map(|name| log::open(&client, &name, common.timeout)) {
+        Err(_) | Ok(Err(Error::NoSuchLog { .. })) => Ok(None),
+        Ok(opened) => opened.map(Some),
+    };
+    let lines =
+        read(&open, only).map_err(|error| Failure::failed(format!("cannot read the groups: {error}")))?;
+    if let Some(name) = only.filter(|_| lines.is_empty()) {
+        return Err(Failure::failed(format!("there is no group {name:?}"))
+            .advise("`tidelog group list` shows the groups"));
+    }
+    allow_closed_stdout(
+        lines
+            .iter()
+            .try_for_each(|line| common.print(line, || line.words(only.is_some())))
+            .map(|()| Exit::Done),
+    )
+}
+
+fn read(
+    open: &dyn Fn(&str) -> Result<Option<Log>, Error>,
+    only: Option<&String>,
+) -> Result<Vec<GroupLine>, Error> {
+    let (mut groups, mut topics) = (BTreeMap::new(), BTreeMap::new());
+    for (number, partition) in (0..).zip(open(LogName::GROUPS)?.iter().flat_map(Log::partitions)) {
+        if only.is_none_or(|name| partition_of_group(name) == number) {
+            groups.extend(match read_groups(&partition).wait() {
+                // Its coordinator has just written it anew.
+                Err(Error::Refused(RequestError::Truncated { .. })) => read_groups(&partition).wait()?,
+                found => found?,
+            });
+        }
+    }
+    groups.retain(|name, _| only.is_none_or(|only| only == name));
+    for (name, _) in groups.values().flat_map(|group| owners(group).into_keys()) {
+        if !topics.contains_key(&name)
+            && let Some(log) = open(&name)?
+        {
+            let extents = log.describe().wait()?.into_iter().map(|(_, it)| Some(it.ok()?.bounds));
+            topics.insert(name, (log.info().topic_id(), extents.collect()));
+        }
+    }
+    Ok(groups.into_iter().map(|(name, group)| GroupLine::of(name, group, &topics)).collect())
+}
+
+/// The partitions that have an offset or a member, with that member.
+fn owners(group: &StoredGroup) -> BTreeMap<(String, i32), Option<String>> {
+    let mut owners = BTreeMap::from_iter(group.offsets.keys().map(|key| (key.clone(), None)));
+    for (id, member) in
+        group.membership.members.iter().filter(|_| group.membership.protocol_type == "consumer")
+    {
+        for topic in member.assigned().iter().filter(|topic| topic.name.len() <= LogName::BYTES_MAX) {
+            owners.extend(
+                topic.partitions.iter().map(|index| ((topic.name.clone(), *index), Some(id.clone()))),
+            );
+        }
+    }
+    owners
+}
+
+impl GroupLine {
+    fn of(name: String, group: StoredGroup, topics: &BTreeMap<String, Extents>) -> GroupLine {
+        let partitions = Vec::from_iter(owners(&group).into_iter().filter_map(|(key, member)| {
+            let (id, extents) = topics.get(&key.0)?;
+            let bounds = *extents.get(usize::try_from(key.1).ok()?)?;
+            let offset = group.offsets.get(&key).filter(|it| it.topic == *id).map(|it| it.offset);
+            let lag = offset
+                .zip(bounds)
+                .map(|(offset, it)| it.end.0.saturating_sub(it.start.0.max(offset.try_into().unwrap_or(0))));
+            Some(PartitionLine {
+                log: key.0,
+                partition: key.1,
+                offset,
+                end: bounds.map(|it| it.end.0),
+                lag,
+                member,
+            })
+        }));
+        let members = group.membership.members.into_iter().map(|(id, it)| MemberLine {
+            id,
+            instance: it.instance,
+            client_id: it.client_id,
+            host: it.host,
+        });
+        let lag = partitions.iter().filter(|it| it.offset.is_some()).map(|it| it.lag).sum();
+        GroupLine {
+            group: name,
+            generation: group.membership.generation,
+            lag,
+            members: members.collect(),
+            partitions,
+        }
+    }
+
+    /// Clients choose the names, so control characters are escaped.
+    fn words(&self, in_full: bool) -> String {
+        let known = |number: Option<u64>| number.map_or("unknown".into(), |it| it.to_string());
+        let mut text = format!(
+            "{}: {}, lag {}",
+            self.group.escape_debug(),
+            count(self.members.len() as u64, "member"),
+            known(self.lag)
+        );
+        if in_full {
+            text.extend(
+                self.members.iter().map(|it| format!("\n  member {} on {}", it.id.escape_debug(), it.host)),
+            );
+            for PartitionLine { log, partition, offset, end, lag, member } in &self.partitions {
+                let offset = offset
+                    .map_or("no offset".into(), |offset| format!("offset {offset}, lag {}", known(*lag)));
+                text += &format!(
+                    "\n  {log}/{partition}: {offset}, end {}, {}",
+                    known(*end),
+                    member.as_deref().unwrap_or("no member").escape_debug()
+                );
+            }
+        }
+        text
+    }
+}
