@@ -25,6 +25,7 @@ pub async fn run(shard: Shard) -> std::io::Result<()> {
 pub async fn run_with(mut shard: Shard, mut turn: impl FnMut(&mut Shard) -> Next) -> std::io::Result<()> {
     let task = Rc::new(Cell::new(None));
     let mut watcher = glommio::spawn_local(watch(shard.readiness_as()?, Rc::clone(&task)));
+    let _alarm = glommio::spawn_local(limit_sleep());
     let (mut timer, mut due) = (Timer::new(Duration::ZERO), Instant::now());
     loop {
         // Each poll is a turn, because the requests of this thread wake only the task.
@@ -50,6 +51,17 @@ pub async fn run_with(mut shard: Shard, mut turn: impl FnMut(&mut Shard) -> Next
             return Ok(());
         }
         glommio::executor().yield_task_queue_now().await;
+    }
+}
+
+/// Ends each sleep of the executor after a second, without a turn of the shard.
+///
+/// On a starved thread, glommio 0.9 has slept while the shard's descriptor was readable, until a signal interrupted it. Its loop
+/// can park with runnable tasks when its time slice ends before the first one. The second timer serves if this task is among them.
+async fn limit_sleep() {
+    loop {
+        let mut timers = [1, 5].map(|seconds| Timer::new(Duration::from_secs(seconds)));
+        poll_fn(|cx| timers.each_mut().map(|timer| Pin::new(timer).poll(cx))[0]).await;
     }
 }
 
