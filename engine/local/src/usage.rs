@@ -1,4 +1,4 @@
-//! What a log holds and does: its metrics, and the size of each group.
+//! The metrics of a log, and the size of each group.
 //!
 //! ```
 //! # fn watch(log: &tidelog_local::LocalLog) -> Result<(), tidelog_local::Error> {

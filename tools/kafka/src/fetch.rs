@@ -71,7 +71,7 @@ struct Extent {
     bounds: Bounds,
 }
 
-/// What a connection remembers of its last request, so that an idle partition costs no read.
+/// The extents from the last request of a connection, so that an idle partition costs no read.
 #[derive(Default)]
 pub(crate) struct Fetcher {
     extents: BTreeMap<PartitionId, Extent>,

@@ -32,7 +32,7 @@ use std::path::Path;
 use target::NewLog;
 use tidelog_io::{Io, lock_directory};
 
-/// What a salvage keeps and loses.
+/// The data that a salvage keeps and loses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 #[must_use = "it tells what is lost"]
@@ -46,7 +46,7 @@ pub struct Report {
     pub groups: BTreeMap<u64, GroupReport>,
 }
 
-/// What one group keeps and is known to lose.
+/// The data that one group keeps and is known to lose.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct GroupReport {

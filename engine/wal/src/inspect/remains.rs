@@ -43,7 +43,7 @@ pub struct FoundEntry {
     pub prev_generation: Generation,
 }
 
-/// What the batches say about other places.
+/// The statements of batches about other places.
 #[derive(Default)]
 struct Leads {
     checkpoints: BTreeSet<Lsn>,
