@@ -254,14 +254,22 @@ impl Planner<'_> {
             gaps.extend(
                 found.map(|(number, gap)| format!("partition {number} of the log {} {gap}", log.name)),
             );
+            let is_pruned =
+                self.options.until.is_some() && self.base.is_none() && self.sequence.prune.number > 0;
+            if is_pruned
+                && self.options.log.is_some()
+                && plans.iter().all(|it| it.saved.bounds.end == Offset::ZERO)
+            {
+                gaps.push(format!("the log {} has no record of that time, and a pruned backup may have had an earlier log of its name", log.name));
+            }
             logs.push(self.log(log, plans));
         }
         for log in earlier.into_values() {
             let plans = log.partitions.iter().map(|saved| self.whole(saved, saved.bounds.start));
             let plan = self.log(log, each(COPIES_MAX, plans).await?);
-            // A successor with a record shows that the log was deleted before that time.
+            // A successor that was appended to shows that the log was deleted before that time.
             logs.retain(|it: &LogPlan| {
-                it.name != plan.name || it.partitions.iter().any(|it| !it.offsets().is_empty())
+                it.name != plan.name || it.partitions.iter().any(PartitionPlan::has_own_record)
             });
             if logs.iter().all(|it| it.name != plan.name) {
                 let (name, later) = (&log.name, self.manifest.number);
@@ -450,6 +458,11 @@ impl PartitionPlan {
     /// The records that readers will see.
     pub(crate) fn offsets(&self) -> Offsets {
         Offsets { start: self.saved.bounds.start, end: self.saved.bounds.end }
+    }
+
+    /// Whether it has a record that no restore has brought. Restored records are older than their log, and of earlier eras.
+    fn has_own_record(&self) -> bool {
+        self.chunks.iter().any(|chunk| chunk.era == self.era() && chunk.offsets.start < self.saved.bounds.end)
     }
 
     /// The era of the original partition at the backup.

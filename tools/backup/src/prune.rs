@@ -85,7 +85,7 @@ async fn choose(sequence: &Sequence<'_>, options: &PruneOptions) -> Result<(Prun
     let (store, mut needs, mut kept, mut complete) =
         (sequence.store, Needs::default(), BTreeSet::new(), None);
     let stop = |why: String, advice: &str| Error::Refused(format!("{why}, so nothing was removed. {advice}"));
-    let (mut unreadable, mut window, mut has_base) = (Vec::new(), None, false);
+    let (mut unreadable, mut window, mut has_base, mut is_past) = (Vec::new(), None, false, false);
     let keep_ms = u64::try_from(options.keep.as_millis()).unwrap_or(u64::MAX);
     for number in sequence.select(None)?.into_iter().rev() {
         match sequence.manifest(number).await? {
@@ -102,7 +102,12 @@ async fn choose(sequence: &Sequence<'_>, options: &PruneOptions) -> Result<(Prun
                     *window.get_or_insert(options.now_ms.min(manifest.ended_ms()).saturating_sub(keep_ms));
                 let is_complete = manifest.kind == BackupKind::Complete;
                 complete = complete.or(is_complete.then_some(number));
-                if manifest.began_ms > from_ms || is_complete && !has_base || kept.is_empty() {
+                // The last backup before the window may be a partial one, and alone have a log that was deleted within it.
+                let has_last_copy =
+                    !is_past && manifest.partitions().any(|it| !needs.0.contains_key(&it.dir));
+                is_past |= manifest.ended_ms() <= from_ms;
+                if manifest.began_ms > from_ms || is_complete && !has_base || has_last_copy || kept.is_empty()
+                {
                     has_base |= is_complete && manifest.ended_ms() <= from_ms;
                     kept.insert(number);
                     needs.add(&manifest);

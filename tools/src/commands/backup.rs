@@ -342,7 +342,7 @@ fn print_backups(
                     format!("the backups {first} to {last}")
                 };
                 let times = match *until_ms {
-                    Some([0, last]) => format!(", --until any time up to {}", iso_time(last)),
+                    Some([0, last]) => format!(", --until from its first record to {}", iso_time(last)),
                     Some([first, last]) => format!(", --until {} to {}", iso_time(first), iso_time(last)),
                     None => String::new(),
                 };

@@ -148,3 +148,45 @@ fn a_time_between_backups_for_different_keys_has_the_records_of_both() {
         assert_eq!(content(&mut old, &copy), all[..9]);
     }
 }
+
+#[test]
+fn a_restored_successor_does_not_hide_the_records_of_its_predecessor() {
+    let (mut old, destination) = (cluster(1, 0, no_machines), Destination::new());
+    let log = open(&mut old, "default");
+    for _ in 0..2 {
+        append(&mut old, &log, 1, 10);
+        destination.back_up(&mut old);
+    }
+    append(&mut old, &log, 1, 10);
+    let all = content(&mut old, &log);
+    old.run(old.client().cluster().delete_log("default")).unwrap();
+    destination.restore(&mut old, RestoreOptions { backup: Some(1), ..only("default", "default") }).unwrap();
+    destination.back_up(&mut old);
+
+    let options = RestoreOptions { until: Some(all[6].1), ..only("default", "copy") };
+    fails_with(destination.restore(&mut old, options.clone()), "--backup 2");
+    destination.restore(&mut old, RestoreOptions { allow_gaps: true, ..options }).unwrap();
+    let copy = open(&mut old, "copy");
+    assert_eq!(content(&mut old, &copy), all[..6]);
+}
+
+#[test]
+fn a_prune_does_not_hide_a_log_that_only_a_partial_backup_had() {
+    let (mut old, destination) = (cluster(1, 0, no_machines), Destination::new());
+    let (log, keep) =
+        (create(&mut old, "brief", LogOptions::until_trimmed()), std::time::Duration::from_secs(5));
+    append(&mut old, &log, 1, 10);
+    let until = Some(content(&mut old, &log)[0].1);
+    let partial = BackupOptions { skip: vec!["default".into()], ..Default::default() };
+    old.run(destination.backing_up_with(&old, partial)).unwrap();
+    old.run_for(2 * keep);
+    old.run(old.client().cluster().delete_log("brief")).unwrap();
+    create(&mut old, "brief", LogOptions::until_trimmed());
+    destination.back_up(&mut old);
+
+    for (keep, refusal) in [(keep, "only backup 1 has it"), (Default::default(), "a pruned backup")] {
+        let options = tidelog_backup::PruneOptions { keep, now_ms: u64::MAX, ..Default::default() };
+        at_once(tidelog_backup::prune(&destination.store, &options, &destination)).unwrap();
+        fails_with(destination.restore(&mut old, RestoreOptions { until, ..only("brief", "copy") }), refusal);
+    }
+}
