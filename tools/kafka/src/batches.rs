@@ -1,5 +1,6 @@
 //! Record batches between Kafka's framing and the entries of a log.
 
+use crate::wire::messages::produce::RecordError;
 use crate::wire::{Code, Refusal, put_varint};
 use bytes::{Buf, BufMut, Bytes};
 use tidelog::Batch;
@@ -19,10 +20,11 @@ pub(crate) fn is_zstd(payload: &[u8]) -> bool {
 }
 
 /// Checks the records of a Produce request for one partition. With `append_ms`, they all get that time.
+/// If records need keys, `keyless` gets those that have none, in no more memory than the batch has.
 pub(crate) fn admit(
     mut bytes: Bytes,
     limit: usize,
-    needs_keys: bool,
+    mut keyless: Option<&mut Vec<RecordError>>,
     append_ms: Option<i64>,
 ) -> Result<Batch, Refusal> {
     let (all, invalid) = (bytes.len(), |why: &str| Code::INVALID_RECORD.because(why));
@@ -54,15 +56,19 @@ pub(crate) fn admit(
     } else if head.producer_id >= 0 && (head.producer_epoch < 0 || head.first_sequence < 0) {
         return Err(invalid("the batch of a producer needs an epoch and a sequence"));
     }
-    let (mut largest, mut lacks_key) = (0, false);
-    head.visit(|_, record| {
+    let mut largest = 0;
+    head.visit(|number, record| {
         largest = largest.max(record.value.map_or(0, <[u8]>::len));
-        lacks_key |= record.key.is_none();
+        if let (None, Some(found)) = (record.key, &mut keyless)
+            && found.len() < all / size_of::<RecordError>()
+        {
+            found.push(RecordError { number: number.cast_signed(), message: None });
+        }
     })
     .map_err(refusal)?;
     if largest > limit {
         return Err(too_large());
-    } else if needs_keys && lacks_key {
+    } else if keyless.is_some_and(|found| !found.is_empty()) {
         return Err(invalid("each record of a compacted topic needs a key"));
     }
     if let Some(now) = append_ms {

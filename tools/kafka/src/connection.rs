@@ -212,7 +212,7 @@ impl Frame<'_> {
         Ok(match self.api.key {
             m::fetch::KEY => {
                 let request = self.decode()?;
-                self.encode(&fetcher.fetch(client, request, version).await)
+                self.encode(&fetcher.fetch(client, request).await)
             }
             m::list_offsets::KEY => call!(offsets::list),
             m::delete_records::KEY => call!(offsets::trim),

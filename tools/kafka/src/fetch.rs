@@ -16,7 +16,7 @@ use tidelog_metadata::Right;
 use tidelog_net::internal::Pool;
 use tidelog_protocol::{Bounds, Read, Records, Reply, Request, Start, Until, WaitPolicy};
 use tidelog_types::limits::APPEND_BYTES_MAX;
-use tidelog_types::{BatchHead, Generation, Index};
+use tidelog_types::{Generation, Index};
 
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -94,16 +94,10 @@ struct Budget<'a> {
     used: usize,
     most: usize,
     memory: Memory<'a>,
-    allows_zstd: bool,
 }
 
 impl Fetcher {
-    pub(crate) async fn fetch(
-        &mut self,
-        client: &Client<'_>,
-        request: fetch::Request,
-        version: i16,
-    ) -> fetch::Response {
+    pub(crate) async fn fetch(&mut self, client: &Client<'_>, request: fetch::Request) -> fetch::Response {
         if request.session_epoch > 0 {
             return fetch::Response { code: Code::FETCH_SESSION_ID_NOT_FOUND, ..Default::default() };
         }
@@ -140,7 +134,6 @@ impl Fetcher {
             used: 0,
             most: size(request.max_bytes).min(ANSWER_BYTES_MAX),
             memory: client.memory(Pool::Answers),
-            allows_zstd: version >= 10,
         };
         loop {
             fill(&mut open, budget).await;
@@ -257,9 +250,6 @@ impl Part {
         });
         self.records.reserve(answer.records.iter().map(|it| it.len()).sum());
         for (header, payload) in batches::entries(answer)? {
-            if !budget.allows_zstd && header.batch.format == BatchHead::KAFKA && batches::is_zstd(&payload) {
-                return Err(Code::UNSUPPORTED_COMPRESSION_TYPE);
-            }
             let before = self.records.len();
             batches::put(&mut self.records, &header, &payload)?;
             let used = budget.used + self.records.len() - before;

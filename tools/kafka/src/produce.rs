@@ -101,13 +101,13 @@ impl Producer {
         }
         let mut answers = Vec::new();
         for (name, partition @ &produce::Partition { index, .. }) in flatten(&request.topics) {
-            let began = client.gateway.now();
+            let (began, mut record_errors) = (client.gateway.now(), Vec::new());
             let queued = match request.acks {
                 _ if request.transactional_id.is_some() => {
                     Err(Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED.into())
                 }
                 _ if began > deadline => Err(Code::REQUEST_TIMED_OUT.into()),
-                -1..=1 => self.queue(client, &catalog, name, partition, version),
+                -1..=1 => self.queue(client, &catalog, name, partition, version, &mut record_errors),
                 _ => Err(Code::INVALID_REQUIRED_ACKS.into()),
             };
             if let Err(Refusal { code, .. }) = queued
@@ -121,7 +121,9 @@ impl Producer {
                     Ok((offset, append_time_ms)) => {
                         produce::Answer { base_offset: offset.0.cast_signed(), append_time_ms, ..answer }
                     }
-                    Err(Refusal { code, message }) => produce::Answer { code, message, ..answer },
+                    Err(Refusal { code, message }) => {
+                        produce::Answer { code, message, record_errors, ..answer }
+                    }
                 }
             }));
             client.worked(began).await;
@@ -138,6 +140,7 @@ impl Producer {
         name: &str,
         partition: &produce::Partition,
         version: i16,
+        record_errors: &mut Vec<produce::RecordError>,
     ) -> Result<QueuedBatch, Refusal> {
         let (gateway, (log, id)) =
             (client.gateway, client.partition(catalog, &[Right::AppendLogs], name, partition.index)?);
@@ -147,7 +150,8 @@ impl Producer {
         let append_ms = configs::has_append_time(log).then(|| gateway.time.wall_ms().cast_signed());
         let (records, limit) =
             (partition.records.clone().unwrap_or_default(), log.settings.record_bytes_max as usize);
-        let batch = batches::admit(records, limit, configs::needs_keys(log), append_ms)?;
+        let batch =
+            batches::admit(records, limit, configs::needs_keys(log).then_some(record_errors), append_ms)?;
         if version < 7 && batches::is_zstd(batch.payload()) {
             return Err(Code::UNSUPPORTED_COMPRESSION_TYPE.into());
         }

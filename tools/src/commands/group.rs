@@ -61,8 +61,8 @@ struct PartitionLine {
     member: Option<String>,
 }
 
-/// A topic's id, and the extents of the partitions that answer.
-type Extents = (u128, Vec<Option<Bounds>>);
+/// A topic, and the extents of the partitions that answer.
+type Extents = (Log, Vec<Option<Bounds>>);
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let (only, common) = match &command {
@@ -74,8 +74,11 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Err(_) | Ok(Err(Error::NoSuchLog { .. })) => Ok(None),
         Ok(opened) => opened.map(Some),
     };
-    let lines =
-        read(&open, only).map_err(|error| Failure::failed(format!("cannot read the groups: {error}")))?;
+    let lines = read(&open, only).map_err(|error| match error {
+        Error::Refused(RequestError::Denied { .. }) => Failure::failed("only an admin may read the groups")
+            .advise("use an admin's certificate, or a Kafka client"),
+        _ => Failure::failed(format!("cannot read the groups: {error}")),
+    })?;
     if let Some(name) = only.filter(|_| lines.is_empty()) {
         return Err(Failure::failed(format!("there is no group {name:?}"))
             .advise("`tidelog group list` shows the groups"));
@@ -108,7 +111,7 @@ fn read(
             && let Some(log) = open(&name)?
         {
             let extents = log.describe().wait()?.into_iter().map(|(_, it)| Some(it.ok()?.bounds));
-            topics.insert(name, (log.info().topic_id(), extents.collect()));
+            topics.insert(name, (log, extents.collect()));
         }
     }
     Ok(groups.into_iter().map(|(name, group)| GroupLine::of(name, group, &topics)).collect())
@@ -132,16 +135,19 @@ fn owners(group: &StoredGroup) -> BTreeMap<(String, i32), Option<String>> {
 impl GroupLine {
     fn of(name: String, group: StoredGroup, topics: &BTreeMap<String, Extents>) -> GroupLine {
         let partitions = Vec::from_iter(owners(&group).into_iter().filter_map(|(key, member)| {
-            let (id, extents) = topics.get(&key.0)?;
+            let (log, extents) = topics.get(&key.0)?;
             let bounds = *extents.get(usize::try_from(key.1).ok()?)?;
-            let offset = group.offsets.get(&key).filter(|it| it.topic == *id).map(|it| it.offset);
-            let lag = offset
+            let commit = group.offsets.get(&key).filter(|it| it.topic == log.info().topic_id());
+            let resumed = commit.and_then(|it| {
+                it.offset_in(log.info().id, &log.partition(key.1.cast_unsigned())).wait().ok()
+            });
+            let lag = resumed
                 .zip(bounds)
                 .map(|(offset, it)| it.end.0.saturating_sub(it.start.0.max(offset.try_into().unwrap_or(0))));
             Some(PartitionLine {
                 log: key.0,
                 partition: key.1,
-                offset,
+                offset: resumed.or(commit.map(|it| it.offset)),
                 end: bounds.map(|it| it.end.0),
                 lag,
                 member,

@@ -3,16 +3,12 @@
 use super::rows::{Commit, Row, TopicPartition, commit_bytes};
 use super::{GroupHandle, SEE, USE};
 use crate::client::{Client, SEE_TOPIC};
-use crate::fetch::read;
 use crate::gateway::Catalog;
 use crate::wire::messages::{offset_commit, offset_delete, offset_fetch};
 use crate::wire::{Code, Topic, flatten, regroup};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog::Level;
 use tidelog_metadata::{LogInfo, Right};
 use tidelog_net::internal::Pool;
-use tidelog_protocol::Start;
-use tidelog_types::ReplicatedMs;
 
 /// Kafka's default of `offset.metadata.max.bytes`.
 const METADATA_BYTES_MAX: usize = 4096;
@@ -45,6 +41,7 @@ pub(crate) async fn store(client: &Client<'_>, request: offset_commit::Request) 
                     topic: log.topic_id(),
                     log: log.id,
                     offset: given.offset,
+                    leader_epoch: given.leader_epoch,
                     metadata,
                     time_ms: cx.wall_ms,
                 };
@@ -93,9 +90,9 @@ pub(crate) async fn fetch(client: &Client<'_>, request: offset_fetch::Request) -
             let commit = commits
                 .get_mut(&key)
                 .filter(|_| code == Code::NONE)
-                .map(|it| (it.offset, std::mem::take(&mut it.metadata)));
-            let (offset, metadata) = commit.unwrap_or((-1, String::new()));
-            offset_fetch::Answer { index, offset, leader_epoch: -1, metadata, code }
+                .map(|it| (it.offset, it.leader_epoch, std::mem::take(&mut it.metadata)));
+            let (offset, leader_epoch, metadata) = commit.unwrap_or((-1, -1, String::new()));
+            offset_fetch::Answer { index, offset, leader_epoch, metadata, code }
         })
     });
     offset_fetch::Response { topics: answers.collect(), code, throttle_ms: 0 }
@@ -130,20 +127,12 @@ async fn committed(
         return Err(Code::COORDINATOR_LOADING);
     }
     for (key, commit) in &mut commits {
-        // A restored log may end below the offset. The records that have come since are all younger than the commit.
-        let Some((_, id)) = catalog.partition(&key.0, key.1).filter(|(log, _)| log.id != commit.log) else {
-            continue;
-        };
-        let younger = read(
-            &gateway.cluster.partition_by_id(id),
-            Start::Time(ReplicatedMs(commit.time_ms + 1)),
-            1,
-            Level::Linearizable,
-        );
-        let offset = commit
-            .offset
-            .min(younger.await.or(Err(Code::COORDINATOR_LOADING))?.offsets.start.0.cast_signed());
-        commit.offset = offset;
+        if let Some((log, id)) = catalog.partition(&key.0, key.1) {
+            commit.offset = commit
+                .offset_in(log.id, &gateway.cluster.partition_by_id(id))
+                .await
+                .or(Err(Code::COORDINATOR_LOADING))?;
+        }
     }
     Ok(commits)
 }
@@ -152,7 +141,8 @@ pub(crate) async fn delete(client: &Client<'_>, request: offset_delete::Request)
     let delete = async {
         let (handle, catalog) =
             (GroupHandle::open(client, &request.group, USE).await?, client.gateway.fresh_catalog().await);
-        let topics = handle.with(|group, _| {
+        let topics = handle.with(|group, cx| {
+            group.tick(cx);
             if group.is_dead() {
                 return Err(Code::GROUP_ID_NOT_FOUND);
             }

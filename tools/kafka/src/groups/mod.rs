@@ -266,7 +266,9 @@ pub(crate) async fn delete(client: &Client<'_>, request: delete_groups::Request)
     for name in request.groups {
         let delete = async {
             let group = GroupHandle::open(client, &name, USE).await?;
-            group.with(|group, _| {
+            group.with(|group, cx| {
+                // A session may have ended since the last tick.
+                group.tick(cx);
                 if group.is_dead() {
                     Err(Code::GROUP_ID_NOT_FOUND)
                 } else {

@@ -1,12 +1,14 @@
 //! The records of the log `__consumer_offsets`. Each replaces one fact of a group, so any suffix that has all live facts is enough.
 
+use crate::fetch::read;
 use crate::wire::{Decoder, Topic, Wire};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidelog::errors::InvalidReason;
-use tidelog::{Partition, RequestError};
-use tidelog_types::{LogId, PrincipalId};
+use tidelog::{Level, Partition, RequestError};
+use tidelog_protocol::Start;
+use tidelog_types::{LogId, PrincipalId, ReplicatedMs};
 
 /// The partitions of the log. Further ones stay unused.
 pub(super) const PARTITIONS: u32 = 16;
@@ -42,10 +44,25 @@ pub struct Commit {
     pub log: LogId,
     /// The next record to consume.
     pub offset: i64,
+    /// The epoch that the client has given. It is only returned.
+    pub leader_epoch: i32,
     /// The consumer's own text.
     pub metadata: String,
     /// The time of the commit, in ms since 1970.
     pub time_ms: u64,
+}
+
+impl Commit {
+    /// Returns the offset at which the group goes on. A restore may have ended the log below the committed one, and the records
+    /// that have come since are all younger than the commit.
+    pub fn offset_in(&self, log: LogId, partition: &Partition) -> tidelog::Pending<i64> {
+        let (offset, from) = (self.offset, Start::Time(ReplicatedMs(self.time_ms + 1)));
+        let younger = (log != self.log).then(|| read(partition, from, 1, Level::Linearizable));
+        tidelog::Pending::from_future(async move {
+            let Some(younger) = younger else { return Ok(offset) };
+            Ok(offset.min(younger.await?.offsets.start.0.cast_signed()))
+        })
+    }
 }
 
 /// A group after a rebalance.

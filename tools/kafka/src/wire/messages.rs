@@ -1,10 +1,19 @@
 //! The requests that are served, and their answers. A field has its versions in brackets, and then its value in the others.
-//!
-//! Arrays that the gateway always leaves empty have a placeholder as their element.
 #![allow(missing_docs, reason = "Kafka's own pages describe the fields")]
 
 use super::{Api, Call, Code, Decoder, Encoder, Topic, Wire};
 use bytes::Bytes;
+
+/// The element of an array that the gateway always leaves empty.
+#[derive(Clone, Debug)]
+pub enum Absent {}
+
+impl Wire for Absent {
+    fn read(_: &mut Decoder) -> Option<Absent> {
+        None
+    }
+    fn write(&self, _: &mut Encoder) {}
+}
 
 macro_rules! or_default {
     () => {
@@ -88,8 +97,12 @@ messages! {
             base_offset: i64 = -1,
             append_time_ms: i64 = -1,
             start_offset: i64 [5..] = -1,
-            record_errors: Vec<i32> [8..],
+            record_errors: Vec<RecordError> [8..],
             message: Option<String> [8..],
+        }
+        RecordError {
+            number: i32,
+            message: Option<String>,
         }
     }
 
@@ -126,7 +139,7 @@ messages! {
             end_offset: i64 = -1,
             stable_offset: i64 = -1,
             start_offset: i64 [5..] = -1,
-            aborted: Vec<i64>,
+            aborted: Vec<Absent>,
             preferred_replica: i32 [11..] = -1,
             records: Bytes,
         }
@@ -538,7 +551,7 @@ messages! {
             is_read_only: bool,
             source: i8,
             is_sensitive: bool,
-            synonyms: Vec<String>,
+            synonyms: Vec<Absent>,
             value_type: i8 [3..],
             documentation: Option<String> [3..],
         }

@@ -122,3 +122,46 @@ fn a_coordinator_that_is_cut_off_confirms_nothing() {
         );
     }
 }
+
+#[test]
+fn only_a_group_without_members_loses_its_offsets_and_is_deleted() {
+    let rig = &mut alone(&[]);
+    let joined = rig.call(1, &joining("", Some("pod")));
+    rig.call(1, &syncing(&joined));
+    commit(rig, 1, &joined, 5);
+    let groups = || vec!["billing".into()];
+    for (state, members, codes, left) in [
+        ("Stable", 1, [Code::GROUP_SUBSCRIBED_TO_TOPIC, Code::NON_EMPTY_GROUP], 5),
+        ("Empty", 0, [Code::NONE; 2], -1),
+    ] {
+        let described =
+            &rig.call(1, &describe_groups::Request { groups: groups(), with_operations: false }).groups[0];
+        assert_eq!((&*described.state, described.members.len()), (state, members));
+        assert_eq!(
+            rig.call(1, &list_groups::Request { states: vec![state.into()] }).groups[0].group,
+            "billing"
+        );
+        let deleted = rig.call(1, &offset_delete::Request { group: "billing".into(), topics: one(0) });
+        assert_eq!((deleted.topics[0].partitions[0].code, offset(rig, 1)), (codes[0], Ok(left)));
+        assert_eq!(rig.call(1, &delete_groups::Request { groups: groups() }).groups[0].code, codes[1]);
+        rig.wait(8 * SECOND);
+    }
+    restart(rig);
+    assert_eq!(rig.call(1, &list_groups::Request::default()).groups.len(), 0);
+}
+
+#[test]
+fn a_commit_keeps_its_epoch_and_a_session_ends_on_time() {
+    let rig = &mut alone(&[]);
+    let joined = rig.call(1, &joining("", Some("pod")));
+    rig.call(1, &syncing(&joined));
+    let topics = one(offset_commit::Partition { leader_epoch: 2, ..Default::default() });
+    rig.call(1, &offset_commit::Request { topics, ..committing(&joined, 0) });
+    let found = rig.call(1, &offset_fetch::Request { group: "billing".into(), ..Default::default() });
+    assert_eq!(found.topics[0].partitions[0].leader_epoch, 2);
+    rig.wait(6 * SECOND);
+    assert_eq!(
+        rig.call(1, &delete_groups::Request { groups: vec!["billing".into()] }).groups[0].code,
+        Code::NONE
+    );
+}
