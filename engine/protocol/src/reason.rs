@@ -1,10 +1,11 @@
 //! The reasons of refusals: the cases that a program can tell apart. The error's text is for people.
 
 /// The reason why a node is busy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum BusyReason {
-    /// The limit of requests in flight is reached.
+    /// The limit of requests in flight is reached, or a later version has given a reason that this one does not know.
+    #[default]
     Load,
     /// A leadership transfer is in progress. The new leader will accept appends shortly.
     Transferring,

@@ -229,7 +229,7 @@ fn answer(r: &mut Reader<'_>) -> Result<Answer, WireError> {
         }),
         17 => Err(E::Busy {
             retry_after: Duration::from_micros(a),
-            reason: WireReason::from_code(b).ok_or(WireError::Field("reason of a busy answer"))?,
+            reason: WireReason::from_code(b).unwrap_or_default(),
         }),
         18 => Err(E::TokenTooOld { newest: a }),
         40 => Err(E::Mismatch { end: Offset(a) }),
