@@ -4,7 +4,7 @@ import contextlib, ctypes, fcntl, itertools, os, subprocess, tempfile, threading
 from pathlib import Path
 
 SAMPLE_SECONDS = 0.04
-# An idle WAL goes on compacting after 0.1 s.
+# An idle WAL goes on sorting after 0.1 s.
 QUIET_SECONDS, QUIET_BYTES_MAX, QUIET_TRIES = 0.15, 256 << 10, 20
 CLONE_NEWNS, LOOP_CTL_ADD, LOOP_CTL_REMOVE = 0x20000, 0x4C80, 0x4C81
 

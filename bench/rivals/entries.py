@@ -39,7 +39,7 @@ class Entry:
             self.notes.append(f'{self.variants[0][-1]}: the fastest in short trials')
 
     def lengthen(self):
-        """Tidelog compacts each segment of small batches, so their round must be as long as a segment lasts."""
+        """A pass reads each segment of small batches, so their round must be as long as a segment lasts."""
         if self.cell.is_sparse() and self.options.longest > self.seconds:
             report = self.trial(self.variants[0])
             measured = report['rounds'][0]
@@ -87,7 +87,7 @@ class BenchEntry(Entry):
     def prepare(self):
         self.lengthen()
         if self.cell.is_sparse():
-            # The WAL catches up with its compaction in each pause. That work lasts for about half a segment.
+            # The WAL catches up with its passes in each pause. That work lasts for about half a segment.
             self.warmup = max(self.warmup, self.seconds / 2)
 
     def open(self, stack):

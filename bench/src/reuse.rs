@@ -1,6 +1,6 @@
 //! Watches the files of WALs for the reuse of a segment.
 //!
-//! A new WAL writes zeros and compacts nothing, so its speed is not that of a node in service.
+//! A new WAL writes zeros and sorts nothing, so its speed is not that of a node in service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

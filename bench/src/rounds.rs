@@ -219,7 +219,7 @@ impl<'a> Run<'a> {
 
     /// Runs the load until as many WALs as there are nodes reuse segments. Returns `false` if the time does not suffice.
     ///
-    /// A faster load would not do: the size of the batches decides how segments are prepared, and whether they are compacted.
+    /// A faster load would not do: the size of the batches decides how segments are prepared.
     fn settle(
         &self,
         shape: &Shape,

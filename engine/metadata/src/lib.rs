@@ -138,11 +138,6 @@ impl Core {
             + ITEM_BYTES * (self.map.partitions() as u64 + self.leases.count + self.leases.numbers)
     }
 
-    /// The version of the key space.
-    pub fn keys_version(&self) -> u64 {
-        self.keys.version
-    }
-
     /// The keys that do not end with a lease, with their values and owners, in the order of the keys.
     pub fn unleased_keys(&self) -> impl Iterator<Item = (&[u8], &[u8], PrincipalId)> {
         self.keys

@@ -229,8 +229,6 @@ struct KeyExplanation {
     default: String,
     scope: &'static str,
     effect: &'static str,
-    /// Always `null`. Scripts for 0.1 may read the field.
-    not_yet: (),
 }
 
 impl From<&Explanation<'_>> for KeyExplanation {
@@ -245,7 +243,6 @@ impl From<&Explanation<'_>> for KeyExplanation {
             default: key.default_text(),
             scope: key.scope.words(),
             effect: key.effect,
-            not_yet: (),
         }
     }
 }

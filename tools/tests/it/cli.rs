@@ -134,7 +134,6 @@ fn keys_are_explained() {
     assert!(stdout.starts_with("wal.sync = \"auto\"\n") && stdout.contains("origin   default"), "{stdout}");
     let (_, stdout, _) = tidelog(&["config", "explain", file.name(), "node.shards", "--output", "json"]);
     let answer: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
-    assert!(answer["not_yet"].is_null(), "{stdout}");
     assert!(answer["effect"].as_str().is_some_and(|text| text.contains("a port of its own")), "{stdout}");
     let (_, stdout, _) = tidelog(&["config", "explain", file.name(), "--output", "json"]);
     assert!(stdout.lines().all(|line| serde_json::from_str::<serde_json::Value>(line).is_ok()));
