@@ -226,7 +226,9 @@ impl Key {
         match self.section() {
             "io" | "wal" | "snapshot" => true,
             "node" => matches!(self.short(), "shards" | "cores"),
-            "replication" => !matches!(self.short(), "lease_reads" | "clock_drift" | "time_step"),
+            "replication" => {
+                !matches!(self.short(), "leader_first" | "lease_reads" | "clock_drift" | "time_step")
+            }
             "limits" => self.short() != "session_expiry",
             _ => false,
         }

@@ -220,8 +220,10 @@ impl PartitionReplica {
 
     /// Sends each peer the entries that it lacks and that the WAL has sequenced. Returns the last such entry, if further
     /// ones wait for the WAL's next batch.
+    ///
+    /// With `leader_first`, only durable entries are sent. A copy that a power cut tears at a peer can then be repaired from here.
     #[inline]
-    pub(crate) fn pump(&mut self, cx: &mut Context<'_>) -> Option<Index> {
+    pub(crate) fn pump(&mut self, cx: &mut Context<'_>, leader_first: bool) -> Option<Index> {
         // One read-index request serves all reads that came in this turn.
         if let Some(Outgoing { to, message }) = self.replica.take_read_index_request(cx.clock) {
             cx.send(&self.replica, to, PeerBody::Raft(Message::Free(message)), Pieces::new());
@@ -241,8 +243,9 @@ impl PartitionReplica {
         let frozen = cx.wal.sequenced(id);
         let marks = self.replica.marks();
         self.replicator.observe_commits(cx.clock.now, marks.high_water, marks.last);
-        if self.replica.next_recipient(0, frozen).is_some() {
-            self.feed_peers(cx, frozen);
+        let sendable = if leader_first { frozen.min(self.replica.marks().durable) } else { frozen };
+        if self.replica.next_recipient(0, sendable).is_some() {
+            self.feed_peers(cx, sendable);
         }
         self.replicator.drop_unsent();
         (marks.last > frozen).then_some(frozen)

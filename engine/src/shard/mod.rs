@@ -53,6 +53,7 @@ use replicas::{ReplicaChange, Replicas};
 use requests::siblings::{NodeRequest, Siblings};
 use status::StatusView;
 
+use crate::config::Switch;
 use crate::control::ControlPlane;
 use crate::mailbox::inbox::Commands;
 use crate::mailbox::marks::Leadership;
@@ -574,7 +575,8 @@ impl Shard {
             return;
         };
         let (now, mut led_otherwise) = (self.clock.now, false);
-        let period_ended = replicas.visit_touched(&mut cx, |id, change| {
+        let leader_first = self.options.replication.leader_first == Switch::On;
+        let period_ended = replicas.visit_touched(&mut cx, leader_first, |id, change| {
             if let ReplicaChange::Leadership(Leadership { generation, leader, role }) = change {
                 // Events and metrics are of the partitions that programs have handles to.
                 if id != PartitionId::CORE {

@@ -54,9 +54,10 @@ struct Retention {
     bytes: Option<u64>,
 }
 
-/// The values of the keys that `tidelog tune` varies.
+/// The values of the keys that change the timing of writes.
 #[derive(Clone, Copy, Debug)]
 struct Tuning {
+    leader_first: bool,
     starts_small: bool,
     allocate_from: u64,
     batch_delay: Duration,
@@ -66,6 +67,7 @@ struct Tuning {
 
 impl Tuning {
     const DEFAULT: Tuning = Tuning {
+        leader_first: false,
         starts_small: false,
         allocate_from: 512 << 10,
         batch_delay: Duration::from_micros(300),
@@ -269,6 +271,7 @@ impl Profile {
                 batch_bytes_target: [4 << 10, 64 << 10, 4 << 20][random.below(3) as usize],
                 starts_small: random.coin(),
                 write_interval: Duration::from_millis([0, 0, 1, 5][random.below(4) as usize]),
+                leader_first: random.coin(),
             };
         }
     }
@@ -619,6 +622,9 @@ impl Profile {
         // Short enough to trigger within the brief periods without faults.
         replication.balance_after = if self.transfers { self.election_timeout * 2 } else { Duration::ZERO };
         replication.time_step = TIME_STEP_MAX;
+        if self.tuning.leader_first {
+            replication.leader_first = tidelog::config::Switch::On;
+        }
         replication.in_flight_messages = 16;
         replication.in_flight_bytes = self.in_flight_bytes;
         replication.uncommitted_entries = self.uncommitted_entries;

@@ -811,6 +811,7 @@ impl Replicas {
     pub(super) fn visit_touched(
         &mut self,
         cx: &mut Context<'_>,
+        leader_first: bool,
         mut changed: impl FnMut(PartitionId, ReplicaChange),
     ) -> bool {
         let now = cx.clock.now;
@@ -822,7 +823,7 @@ impl Replicas {
         self.touched.drain(&mut self.partitions, |p| {
             let id = p.id();
             p.seek_repair(cx);
-            if let Some(frozen) = p.pump(cx) {
+            if let Some(frozen) = p.pump(cx, leader_first) {
                 self.unsent.push((id, frozen));
             }
             if p.publish() {

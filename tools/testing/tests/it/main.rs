@@ -1,5 +1,6 @@
 //! The simulator finds mistakes in a small state on disk, and passes it without them. `TestCluster` carries ordinary tests.
 
+mod blackouts;
 mod troubles;
 
 use std::io::{self, Read, Write};
