@@ -4,6 +4,7 @@
 //! A decoder fails its target if it panics, overflows, or accepts bytes that the encoder would not write.
 
 mod connection;
+mod kafka;
 mod tls;
 
 pub use connection::peer_hello;
@@ -43,6 +44,8 @@ pub const TARGETS: &[Target] = &[
     ("client_connection", connection::client_connection, 30),
     ("peer_connection", connection::peer_connection, 10),
     ("tls", tls::tls, 30),
+    ("kafka_message", kafka::message, 10),
+    ("kafka_batch", kafka::batch, 1),
 ];
 
 /// Returns `data` with the checksum of `covered` written at `at`, or `None` if `data` is too short.

@@ -1,4 +1,4 @@
-//! Writes the corpus, except for the configurations and the headers of the WAL. Some inputs are the worked examples of `docs/formats`.
+//! Writes the corpus, except for the configurations, Kafka's inputs and the headers of the WAL. Some inputs are the worked examples of `docs/formats`.
 
 use core::time::Duration;
 use std::path::Path;
