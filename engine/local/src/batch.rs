@@ -116,12 +116,13 @@ impl Batch {
         self
     }
 
-    /// Whether a full disk takes this batch: it is small and has no entries, or it only frees space.
-    pub(crate) fn suits_full_disk(&self) -> bool {
+    /// Whether a full disk takes this batch: it only frees space, or is small and has no entries while the reserve lasts.
+    pub(crate) fn suits_full_disk(&self, is_reserve_spent: bool) -> bool {
         let frees = |(_, change): &(u64, GroupChange)| {
             matches!(change, GroupChange::PurgeTo { .. } | GroupChange::DropGroup)
         };
-        self.entries.is_empty() && self.bytes <= FULL_DISK_BYTES_MAX || self.changes.iter().all(frees)
+        !is_reserve_spent && self.entries.is_empty() && self.bytes <= FULL_DISK_BYTES_MAX
+            || self.changes.iter().all(frees)
     }
 
     /// Moves the changes of `later`, which are checked and divided, behind those of this batch. An append that

@@ -9,6 +9,7 @@ use crate::journal::Journal;
 use crate::log_core::LogCore;
 use crate::options::Options;
 use crate::shared::SharedLog;
+use crate::space::SpaceWatch;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +50,7 @@ impl Driver {
     ) -> Result<Driver, Error> {
         let (dir, settings) = (&options.dir, identity.wal_options(&options.dir));
         let chunk_bytes = settings.batch_bytes_max / 8;
+        let space = SpaceWatch::new(dir, settings.segment_bytes);
         let closing = ClosingState::load(&mut *io, dir, identity.store)?;
         let (wal, state) =
             Journal::new(identity.record, closing.map(|it| it.state)).open(&mut *io, settings)?;
@@ -57,7 +59,7 @@ impl Driver {
         let front = Front::new(state.table.clone(), options, chunk_bytes, io.waker());
         front.note_full(wal.is_full());
         let committer = Committer::new(state, &wal, chunk_bytes)?;
-        let log = Arc::new(SharedLog::new(front, LogCore::new(wal, committer, &*io, &options.dir)));
+        let log = Arc::new(SharedLog::new(front, LogCore::new(wal, committer, &*io, space)));
         let mut driver = Driver {
             log,
             io,

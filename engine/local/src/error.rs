@@ -79,9 +79,9 @@ pub enum Error {
         "groups, keys and values would exceed {METADATA_BYTES_MAX} bytes: remove some, or store large values as entries"
     )]
     MetadataFull,
-    /// The disk is full. Small writes without entries are still accepted, and any batch of only purges and drops. The log
-    /// may learn of a full disk only
-    /// after it has accepted a write. It ends with [`Error::Failed`] then: open it again, and purge.
+    /// The disk is full. Any batch of only purges and drops is still accepted, and so is half a segment of small writes without
+    /// entries. The log may learn of a full disk only after it has accepted a write. It ends with [`Error::Failed`] then: open it
+    /// again, and purge.
     #[error("the disk is full: purge entries or free other space, and write again")]
     DiskFull,
     /// [`READS_MAX`] reads wait for the disk.

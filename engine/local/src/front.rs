@@ -64,6 +64,7 @@ struct FrontState {
     /// The reads that were queued and are not answered yet.
     reads: usize,
     disk_is_full: bool,
+    is_reserve_spent: bool,
     /// The error of all further calls. No write becomes durable once it is set.
     ended: Option<Error>,
 }
@@ -169,6 +170,7 @@ impl Front {
             blocked: Vec::new(),
             reads: 0,
             disk_is_full: false,
+            is_reserve_spent: false,
             ended: None,
         };
         Front {
@@ -235,7 +237,7 @@ impl Front {
             self.bell.wake();
             return Poll::Pending;
         }
-        if state.disk_is_full && !batch.suits_full_disk() {
+        if state.disk_is_full && !batch.suits_full_disk(state.is_reserve_spent) {
             return Poll::Ready(Err(Error::DiskFull));
         }
         state.table.check(&batch.changes)?;
@@ -390,6 +392,10 @@ impl Front {
 
     pub(crate) fn note_answered(&self) {
         self.lock().reads -= 1;
+    }
+
+    pub(crate) fn note_reserve(&self, is_spent: bool) {
+        self.lock().is_reserve_spent = is_spent;
     }
 
     pub(crate) fn note_full(&self, is_full: bool) {

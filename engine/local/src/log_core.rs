@@ -7,7 +7,6 @@ use crate::front::{DriverWork, Front, WriteWaiter};
 use crate::outbox::Outbox;
 use crate::reader::EntryReader;
 use crate::space::SpaceWatch;
-use std::path::Path;
 use std::time::Duration;
 use tidelog_io::{Completion, Io, IoClass, Wait};
 use tidelog_types::Monotonic;
@@ -41,7 +40,7 @@ pub(crate) struct LogCore {
 }
 
 impl LogCore {
-    pub(crate) fn new(wal: Wal, committer: Committer, io: &dyn Io, dir: &Path) -> LogCore {
+    pub(crate) fn new(wal: Wal, committer: Committer, io: &dyn Io, space: SpaceWatch) -> LogCore {
         LogCore {
             outbox: Outbox::new(io, wal.active_file()),
             wal,
@@ -50,7 +49,7 @@ impl LogCore {
             reader: EntryReader::default(),
             delay: CommitDelay::new(DELAY_MAX, DELAYED_BYTES_MAX),
             counted: 0,
-            space: SpaceWatch::new(dir),
+            space,
             release_at: io.clock().now,
             unreported: None,
             events: Vec::new(),
@@ -167,6 +166,9 @@ impl LogCore {
 
     /// Tells the front of the writes that have become durable, as [`Front::note_durable`] describes.
     pub(crate) fn report_durable(&mut self, front: &Front, waiters: &mut Vec<WriteWaiter>) -> Option<u64> {
+        if let Some(is_spent) = self.space.is_reserve_spent(&self.wal) {
+            front.note_reserve(is_spent);
+        }
         self.unreported = self.committer.take_durable(&self.wal).or(self.unreported);
         front.note_durable(self.unreported?, waiters).inspect(|_| self.unreported = None)
     }

@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use tidelog_io::{Completion, Io, IoTag, Op, Output};
-use tidelog_wal::Wal;
+use tidelog_wal::{RESERVED_SEGMENTS, Wal};
 
 /// Asks whenever the WAL has prepared, begun or freed a file. An idle log asks nothing.
 pub(crate) struct SpaceWatch {
@@ -13,11 +13,30 @@ pub(crate) struct SpaceWatch {
     /// The WAL's prepared segments and its freed files at the last query.
     files: Option<(usize, u64)>,
     is_asking: bool,
+    segment_bytes: u64,
+    /// The WAL's written bytes when a full disk began to use the reserve.
+    reserve_from: Option<u64>,
 }
 
 impl SpaceWatch {
-    pub(crate) fn new(dir: &Path) -> SpaceWatch {
-        SpaceWatch { dir: dir.to_path_buf(), files: None, is_asking: false }
+    pub(crate) fn new(dir: &Path, segment_bytes: u64) -> SpaceWatch {
+        SpaceWatch {
+            dir: dir.to_path_buf(),
+            files: None,
+            is_asking: false,
+            segment_bytes,
+            reserve_from: None,
+        }
+    }
+
+    /// On a full disk, returns whether half of a reserved segment is used. The rest is for purges, and the other one for an opening.
+    pub(crate) fn is_reserve_spent(&mut self, wal: &Wal) -> Option<bool> {
+        let (stats, before) = (wal.is_full().then(|| wal.stats()), self.reserve_from.take());
+        let (bytes, spares) = stats.map(|it| (it.bytes, it.spares))?;
+        Some(
+            spares < RESERVED_SEGMENTS
+                && bytes - *self.reserve_from.insert(before.unwrap_or(bytes)) >= self.segment_bytes / 2,
+        )
     }
 
     pub(crate) fn query(&mut self, wal: &Wal, io: &mut dyn Io) {

@@ -130,6 +130,9 @@ fn a_full_disk_survives_short_lives() {
         (large, 25_000, 0),
         (large, 3 * SEGMENT_BYTES as usize, 0),
         (small, 25_000, 20),
+        (small, 25_000, 30),
+        // Votes once took the last segment, so that no opening was possible.
+        (small, 100_000, 200),
     ] {
         let mut rig = Rig::new(1);
         rig.world.set_capacity(NODE, Some(capacity));
