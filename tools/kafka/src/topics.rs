@@ -8,6 +8,7 @@ use crate::millis;
 use crate::wire::messages::{create_partitions, create_topics, delete_topics, describe_cluster, metadata};
 use crate::wire::{Code, Refusal};
 use futures_util::future::LocalBoxFuture;
+use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog::logs::LogChange;
@@ -17,6 +18,8 @@ use tidelog_protocol::{Request, Write};
 use tidelog_types::limits::VOTERS_MAX;
 use tidelog_types::{LogId, LogName, PrincipalId};
 
+/// Each creation and deletion waits for its partitions, so those of a request overlap.
+const TOPICS_AT_ONCE: usize = 16;
 const PLACEMENT: &str = "the cluster places replicas itself: give only their number";
 
 /// Kafka's operations as bits, and the rights that allow them: read; write; create, delete, alter and configure; describe.
@@ -228,17 +231,17 @@ pub(crate) async fn describe_cluster(
 }
 
 pub(crate) async fn create(client: &Client<'_>, request: create_topics::Request) -> create_topics::Response {
-    let (catalog, mut topics) = (client.gateway.fresh_catalog().await, Vec::new());
-    for wanted in &request.topics {
+    let catalog = client.gateway.fresh_catalog().await;
+    let answers = stream::iter(&request.topics).map(async |wanted| {
         let created = create_one(client, &catalog, wanted, &request).await;
         let answer = created.unwrap_or_else(|Refusal { code, message }| create_topics::Answer {
             code,
             message,
             ..Default::default()
         });
-        topics.push(create_topics::Answer { name: wanted.name.clone(), ..answer });
-    }
-    create_topics::Response { topics, throttle_ms: 0 }
+        create_topics::Answer { name: wanted.name.clone(), ..answer }
+    });
+    create_topics::Response { topics: answers.buffered(TOPICS_AT_ONCE).collect().await, throttle_ms: 0 }
 }
 
 async fn create_one(
@@ -297,19 +300,20 @@ async fn create_one(
 }
 
 pub(crate) async fn delete(client: &Client<'_>, request: delete_topics::Request) -> delete_topics::Response {
-    let (catalog, mut topics) = (client.gateway.fresh_catalog().await, Vec::new());
+    let catalog = client.gateway.fresh_catalog().await;
     let by_id = BTreeMap::from_iter(catalog.map.logs().map(|log| (log.topic_id(), &log.name)));
     let named = request.names.into_iter().map(|name| (Some(name), 0));
-    for (name, id) in request.topics.into_iter().map(|it| (it.name, it.id)).chain(named) {
+    let wanted = request.topics.into_iter().map(|it| (it.name, it.id)).chain(named);
+    let answers = stream::iter(wanted).map(async |(name, id)| {
         let name = name.or_else(|| by_id.get(&id).copied().filter(|name| is_listed(client, name)).cloned());
         let delete = async {
             let log = owned(client, &catalog, name.as_ref().ok_or(Code::UNKNOWN_TOPIC_ID)?)?.id;
             carry_out(client, Command::DeleteLog { log, force: false }, request.timeout_ms).await
         };
         let Refusal { code, message } = delete.await.err().unwrap_or_default();
-        topics.push(delete_topics::Answer { name, id, code, message });
-    }
-    delete_topics::Response { topics, throttle_ms: 0 }
+        delete_topics::Answer { name, id, code, message }
+    });
+    delete_topics::Response { topics: answers.buffered(TOPICS_AT_ONCE).collect().await, throttle_ms: 0 }
 }
 
 pub(crate) async fn grow(

@@ -126,3 +126,17 @@ fn a_compacted_topic_names_the_records_without_a_key() {
         (Code::INVALID_RECORD, vec![1])
     );
 }
+
+#[test]
+fn many_topics_of_one_request_are_each_created_once() {
+    let mut rig = Rig::new(1, 3, &[]);
+    let topics = (0..40)
+        .map(|at| create_topics::Wanted { name: format!("t{}", at / 2), ..Default::default() })
+        .collect();
+    let created = rig.call(1, &create_topics::Request { topics, ..Default::default() }).topics;
+    assert_eq!(
+        [Code::NONE, Code::TOPIC_ALREADY_EXISTS]
+            .map(|code| created.iter().filter(|it| it.code == code).count()),
+        [20; 2]
+    );
+}
