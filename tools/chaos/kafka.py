@@ -1,10 +1,14 @@
-"""Kafka's own clients against real nodes. KAFKA_LIBS names the folder with Kafka's jars."""
+"""Kafka's clients against real nodes. tools/kafka/judges/fetch brings all but kcat."""
 
-import asyncio, collections, functools, json, os, signal, subprocess
+import asyncio, collections, functools, glob, json, os, re, subprocess, sys
 from datetime import datetime, timezone
 import tidelog
 from backups import succeed
-from rig import CachedDisk, host, require, say, until
+from rig import PROJECT, CachedDisk, host, must, require, say, until
+
+sys.path.append(str(PROJECT / 'tools/kafka/judges'))
+import apache
+from apache import JUDGES, SOURCES, java
 
 
 def gateway(node):
@@ -55,6 +59,7 @@ async def kcat(rig):
     await rig.start(shards=(1,), environment=gateway)
     await done('restore', until=datetime.fromtimestamp((lost_ms - 2) / 1000, timezone.utc).isoformat(), **{'from': f'{rig.root}/backups'})
     await run('shop', '-Pt', 'shop-orders', input=b'new\n')
+    require((await done('group', 'describe', 'shop-billing'))[0]['lag'] == 1, 'the restored group has another lag')
     require(await consume() == ['new'], 'the restored group does not go on at the restored end')
     await done('acl', 'revoke', 'shop')
     await run('shop', '-Lm', 1, fails='Failed to acquire metadata')
@@ -80,8 +85,7 @@ async def kafka(rig, faults=12):
                     committed[it['partition']] = max(committed[it['partition']], it['offset'])
 
     async def start(tool, *words):
-        java = 'java', '-Xmx256m', '-XX:TieredStopAtLevel=1', '-cp', os.environ['KAFKA_LIBS'] + '/*', f'org.apache.kafka.tools.Verifiable{tool}'
-        process = await asyncio.create_subprocess_exec(*java, '--bootstrap-server', brokers(rig), '--topic', 'judged', *words, stdout=subprocess.PIPE)
+        process = await asyncio.create_subprocess_exec(*java(f'org.apache.kafka.tools.Verifiable{tool}', '--bootstrap-server', brokers(rig), '--topic', 'judged', *words), stdout=subprocess.PIPE)
         return process, rig.spawn(judge(process.stdout))
 
     async def progress():
@@ -101,18 +105,99 @@ async def kafka(rig, faults=12):
         await progress()
         rig.counts[kind := rig.rarest(['kill of one', 'kill of all', 'power cut of one', 'power cut of all'])] += 1
         say(kind)
-        nodes = rig.others(None)[:1] if 'one' in kind else list(rig.nodes.values())
-        for node in nodes:
-            node.send(signal.SIGSTOP)
-        for node in nodes * ('power' in kind):
-            node.disk.cut_power()
-        await asyncio.gather(*(node.end() for node in nodes))
-        await asyncio.gather(asyncio.sleep(rig.random.uniform(0, 5)), *(node.disk.restore_power() for node in nodes if 'power' in kind))
-        for node in nodes:
-            node.start()
+        await rig.crash(rig.others(None)[:1] if 'one' in kind else list(rig.nodes.values()), 'power' in kind)
     await progress()
     producer.terminate()
     await produced
     await until('all records', lambda: acked.keys() <= consumed.keys(), 180)
     require(acked.items() <= consumed.items() and len(set(consumed.values())) == len(consumed), 'a record is lost or doubled')
     require(all(consumed.get((p, offset - 1), -1) < value for (p, offset), value in consumed.items()), 'records are out of order')
+
+
+async def clients(rig):
+    """Short programs produce and consume in a group after `tidelog dev --kafka`: the README's in Python, Java, franz-go, sarama and Flink."""
+    subprocess.Popen([tidelog.BIN, 'dev', '--kafka', '--dir', f'{rig.root}/dev'], stdout=subprocess.DEVNULL)
+    os.environ['TIDELOG_CLUSTER'] = '127.0.0.1:7101'
+    await must(tidelog.BIN, 'log', 'create', 'franz-go', patience=60)
+    python = re.search('```python(.*?)```', (PROJECT / 'README.md').read_text(), re.S)[1]
+    programs = dict(billing=(sys.executable, '-c', python), java=java(SOURCES / 'Hello.java'))
+    for group, command in (programs | {name: [JUDGES / name / 'hello'] for name in ('franz-go', 'sarama')}).items():
+        code, out, err = await tidelog.run('timeout', 120, *command)
+        require(code == 0 and 'two apples' in out, 'a client has failed', group, out, err)
+        described = json.loads((await tidelog.run(tidelog.BIN, 'group', 'describe', group, '--output', 'json'))[1])
+        require([it['offset'] for it in described['partitions']] == [1], 'a client has not committed its offset', described)
+        rig.counts['client'] += 1
+    await must('timeout', 300, *java(SOURCES / 'FlinkCopy.java', jars='flink'))
+    require((await tidelog.run(tidelog.BIN, 'read', '--log', 'flink'))[1] == 'two apples\n', 'Flink has not copied the record')
+
+
+async def pipelines(rig):
+    """Two workers of Connect copy a table of PostgreSQL with Debezium, and Streams counts words, while each node is killed in turn.
+
+    Then Streams and the workers start anew, with only the state that their topics have. Needs root."""
+    await rig.start(environment=gateway)
+    for topic in 'words', 'counts':
+        await succeed(rig, 'log', 'create', topic, partitions=3, timeout='60s')
+    # PostgreSQL refuses root, and its user may not enter the work folder.
+    await must('mount', '-t', 'tmpfs', 'database', '/mnt')
+    control = 'runuser', '-u', 'postgres', '--', max(glob.glob('/usr/lib/postgresql/*/bin/pg_ctl')), '-D', '/mnt/data'
+    await must(*control, 'init', '-o', '--no-sync --auth=trust')
+    await must(*control, 'start', '-l', '/mnt/log', '-o', '-c wal_level=logical -k /mnt')
+    sql = functools.partial(must, 'psql', '-h', '/mnt', '-U', 'postgres', '-c')
+    await sql('create table orders (id serial primary key)')
+    os.mkdir(plugins := f'{rig.root}/plugins')
+    os.symlink(JUDGES / 'debezium', f'{plugins}/debezium')
+
+    def start(name, *words):
+        with open(f'{rig.root}/{name}.out', 'a') as out:
+            return subprocess.Popen(java(*words), stdout=out, stderr=out)
+
+    def worker(port):
+        settings = {'bootstrap.servers': brokers(rig), 'group.id': 'connect', 'listeners': f'http://127.0.0.1:{port}', 'plugin.path': plugins}
+        settings |= {'plugin.discovery': 'service_load', 'offset.flush.interval.ms': 1000, 'scheduled.rebalance.max.delay.ms': 1000}
+        settings |= {f'{kind}.storage.topic': f'connect-{kind}' for kind in ('config', 'offset', 'status')}
+        settings |= {f'{part}.converter': 'org.apache.kafka.connect.json.JsonConverter' for part in ('key', 'value')}
+        return start(port, 'org.apache.kafka.connect.cli.ConnectDistributed', apache.properties(f'{rig.root}/{port}.properties', settings))
+
+    def start_all(state):
+        return worker(8083), worker(8084), start('streams', SOURCES / 'StreamsCount.java', brokers(rig), f'{rig.root}/{state}')
+
+    async def read(topic, format):
+        return (await tidelog.run('timeout', 20, 'kcat', '-Ceqb', brokers(rig), '-t', topic, '-f', format + '\n'))[1].splitlines()
+
+    async def have_all():
+        """Without transactions, both promise each record at least once."""
+        await asyncio.sleep(1)
+        changes = [json.loads(line)['payload'] for line in await read('shop.public.orders', '%s')]
+        counts = dict(map(str.split, await read('counts', '%k %s')))
+        require(all(it['op'] == 'c' or it['after']['id'] <= 100 for it in changes), 'Debezium has lost its offset, and has read the table again')
+        rig.counts['counted words'], rig.counts['copied rows'] = sum(map(int, counts.values())), len(changes)
+        return len({it['after']['id'] for it in changes}) == rig.counts['sent'] <= 10 * min(int(counts.get(str(word), 0)) for word in range(10))
+
+    async def progress():
+        await sql('insert into orders select from generate_series(1, 100)')
+        words = b''.join(b'%d:%d\n' % (number, number % 10) for number in range(100))
+        await tidelog.run('timeout', 120, 'kcat', '-PK:', '-Xenable.idempotence=true', '-b', brokers(rig), '-t', 'words', input=words)
+        rig.counts['sent'] += 100
+        await until('all rows and counts', have_all, 300)
+        say(dict(rig.counts))
+
+    programs = start_all('state')
+    connector = {'connector.class': 'io.debezium.connector.postgresql.PostgresConnector', 'plugin.name': 'pgoutput', 'topic.prefix': 'shop'}
+    connector |= {'database.hostname': '127.0.0.1', 'database.user': 'postgres', 'database.dbname': 'postgres'}
+    await must('curl', '--fail-with-body', '--noproxy', '*', '--retry', 60, '--retry-delay', 3, '--retry-all-errors', '-sXPUT',
+               '--json', json.dumps(connector), '127.0.0.1:8083/connectors/orders/config')
+    await progress()
+    for node in rig.nodes.values():
+        await must(*rig.commands.line('leader', 'transfer', '--all', to=node.id), patience=60)
+        await progress()
+        await node.end()
+        await progress()
+        node.start()
+        await node.ready()
+    for program in programs:
+        require(program.poll() is None, 'a program has ended', program.args)
+        program.terminate()
+    await until('the programs to end', lambda: None not in [program.poll() for program in programs], 120)
+    start_all('new-state')
+    await progress()

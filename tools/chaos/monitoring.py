@@ -8,10 +8,9 @@ from pathlib import Path
 import tidelog
 from clients import Clients
 from faults import stop
-from rig import CachedDisk, host, must, require, say, until
+from rig import PROJECT, CachedDisk, host, must, require, say, until
 from tidelog import now, run
 
-PROJECT = Path(__file__).resolve().parents[2]
 SHIPPED = PROJECT / 'tools/monitoring'
 PROMETHEUS, NAMED_WITHIN, MIB = '127.0.0.1:9090', 30, 1 << 20
 PTRACE_SEIZE, PTRACE_INTERRUPT, WAIT_ALL = 0x4206, 0x4207, 0x40000000

@@ -2,11 +2,12 @@
 
 A run has network, mount and PID namespaces of its own. The kernel ends its processes, mounts and loop devices with them."""
 
-import argparse, asyncio, collections, contextlib, ctypes, datetime, fcntl, glob, inspect, json, os, random, select, shutil, signal, socket
+import argparse, asyncio, collections, contextlib, ctypes, datetime, fcntl, glob, inspect, json, os, pathlib, random, select, shutil, signal, socket
 import struct, subprocess, sys, threading, time, traceback, typing
 import tidelog
 from tidelog import now, run
 
+PROJECT = pathlib.Path(__file__).resolve().parents[2]
 PORT = 7100
 # A node runs with the group GROUP + its id. nftables recognises its connections by that group. The clients count as node 0.
 GROUP, CLIENTS = 20000, 0
@@ -156,7 +157,7 @@ class Node:
 
     def start(self):
         self.configure()
-        command, group = tidelog.serve(self.config, self.seeds, self.later), self.rig.network and GROUP + self.id
+        command, group = self.rig.serve(self), self.rig.network and GROUP + self.id
         environment = os.environ | self.rig.environment(self)
         with open(self.log, 'a') as log:
             print('---', *command, file=log, flush=True)
@@ -263,6 +264,7 @@ class Rig:
     def __init__(self, root, seed):
         self.root, self.random, self.counts, self.nodes, self.network = root, random.Random(seed), collections.Counter(), {}, None
         self.commands, self.tasks, self.errors = tidelog.Commands(self.addresses), set(), []
+        self.serve = lambda node: tidelog.serve(node.config, node.seeds, node.later)
         # The CA of the nodes, and the context of `ssl` for the clients.
         self.authority = self.tls = None
 
@@ -342,6 +344,17 @@ class Rig:
         require(code == 0, 'a replacement has failed', node.id, err)
         await node.ready()
         node.seeds = []
+
+    async def crash(self, nodes, cuts_power):
+        """Ends the nodes at one moment, and starts them again within some seconds."""
+        for node in nodes:
+            node.send(signal.SIGSTOP)
+        for node in nodes * cuts_power:
+            node.disk.cut_power()
+        await asyncio.gather(*(node.end() for node in nodes))
+        await asyncio.gather(asyncio.sleep(self.random.uniform(0, 5)), *(node.disk.restore_power() for node in nodes * cuts_power))
+        for node in nodes:
+            node.start()
 
     def lines(self):
         """All lines that nodes and tails have logged."""

@@ -119,7 +119,7 @@ async def run(*command, input=b''):
         if process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGKILL)
-    return process.returncode, out.decode(), err.decode()
+    return process.returncode, out.decode(errors='replace'), err.decode(errors='replace')
 
 
 def printed(line):
@@ -246,6 +246,25 @@ def answers(meta):
         at += len(padded(raw, 8))
 
 
+def kafka_values(batch):
+    """The values of an uncompressed batch of format 2. Its numbers are in zigzag form."""
+    at = 40
+
+    def number():
+        nonlocal at
+        (value,) = decode(batch[at : at + 10], 'n')
+        at += len(encode(value))
+        return -(value & 1) ^ value >> 1
+
+    while at < len(batch):
+        end = number() + at
+        _attributes, _time, _offset, key = (number() for _ in range(4))
+        at += max(key, 0)
+        length = number()
+        yield batch[at : at + length]
+        at = end
+
+
 def records(data):
     """The records of whole entries."""
     at = 0
@@ -256,7 +275,7 @@ def records(data):
         at += 64 * bool(flags)
         payload = data[at : at + length]
         if kind == 2:
-            for ordinal, record in enumerate(decode(payload, 'b' * count) if framed else [payload], offset + 1):
+            for ordinal, record in enumerate(kafka_values(payload) if framed == 2 else decode(payload, 'b' * count) if framed else [payload], offset + 1):
                 yield Record(ordinal, generation, record, (index, timestamp, session))
         at += length + -length % 64
 

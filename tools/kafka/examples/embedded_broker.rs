@@ -1,0 +1,48 @@
+//! A node inside another program, with the Kafka gateway, and with a state machine for the log `digest`.
+//!
+//! `embedded_broker NODE.toml [SEED...]` runs it; with seeds, it joins their cluster. The chaos scenario `together` runs five of them.
+
+use std::io::{self, Read};
+use tidelog::config::Config;
+use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
+
+/// A checksum over all records. Any query returns it.
+struct Digest([u8; 4]);
+
+impl StateMachine for Digest {
+    fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> state_machine::Result<()> {
+        for record in batch.iter().flat_map(Entry::records) {
+            self.0 = tidelog_types::checksum(&[&self.0, record].concat()).to_le_bytes();
+        }
+        Ok(())
+    }
+
+    fn snapshot(&mut self) -> io::Result<Snapshot> {
+        Ok(Box::new(io::Cursor::new(self.0)))
+    }
+
+    fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
+        Ok(snapshot.read_exact(&mut self.0)?)
+    }
+
+    fn query(&self, _: &[u8], answer: &mut Vec<u8>) -> bool {
+        answer.extend(self.0);
+        true
+    }
+}
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    tracing_subscriber::fmt().with_ansi(false).init();
+    let mut arguments = std::env::args().skip(1);
+    let mut config = Config::load(arguments.next().ok_or("usage: embedded_broker NODE.toml [SEED...]")?)?;
+    config.seeds = arguments.map(|seed| seed.parse()).collect::<Result<_, _>>()?;
+    config.joins = !config.seeds.is_empty();
+    let port = tidelog_kafka::Port::bind(&config)?.ok_or("the configuration needs kafka.listen")?;
+    let engine = tidelog_net::open_with(
+        config,
+        tidelog::machines(|it| (it.log.as_str() == "digest").then_some(Digest([0; 4]))),
+    )?;
+    engine.wait_serving(|why| tracing::info!("{why}")).wait()?;
+    println!(r#"{{"event":"ready","kafka":"{}"}}"#, port.start(&engine)?);
+    Ok(engine.join()?)
+}
