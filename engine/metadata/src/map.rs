@@ -395,6 +395,10 @@ impl PartitionMap {
             Command::CreateLog { .. } | Command::CreateTopic { .. } if !self.is_bootstrapped() => {
                 return Err(Outcome::NotYet("the cluster is still being bootstrapped".into()));
             }
+            Command::CreateLog { name, .. } if name == tidelog_types::LogName::GROUPS => {
+                let why = format!("the name {name} is reserved: the first consumer group creates that log");
+                return Ok(self.outcome(Err(crate::catalog::LogRefusal::BadName(why))));
+            }
             Command::CreateLog { log, name, spec, sites } => {
                 let created = self.create_log(log, by, name, spec, &sites, BTreeMap::new());
                 return Ok(self.outcome(created));

@@ -613,12 +613,6 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 
 fn carry_out(command: Command) -> Result<Exit, Failure> {
     match command {
-        Command::Create(args) if args.log.name.as_str() == LogName::GROUPS => {
-            return Err(Failure::usage(format!(
-                "the name {} is reserved: the first consumer group creates that log",
-                LogName::GROUPS
-            )));
-        }
         Command::Create(args) => {
             let NameArgs { name, common } = &args.log;
             let log = common.connect()?.create_log(name.as_str(), args.options()).wait();

@@ -118,7 +118,7 @@ fn a_repeated_creation_is_told_from_another_one_of_the_same_name() {
 #[test]
 fn bad_input_is_refused_and_changes_nothing() {
     let mut cluster = Cluster::new(3);
-    for name in ["", "a/b", "a\n", &"x".repeat(129)] {
+    for name in ["", "a/b", "a\n", "__consumer_offsets", &"x".repeat(129)] {
         assert!(matches!(cluster.create(1, name, 1), Err(LogRefusal::BadName(_))), "{name:?}");
     }
     let mut create = |spec| cluster.order(Command::create_log(LogId(1), "a", spec)).unwrap_err();
