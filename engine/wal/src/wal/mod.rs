@@ -146,12 +146,12 @@ impl Wal {
     /// The partition's last index in a submitted batch. Entries up to it may be sent to peers.
     #[inline]
     pub fn sequenced(&self, partition: PartitionId) -> Index {
-        self.core.partitions.get(partition).map_or(Index::ZERO, |log| log.sequenced)
+        self.core.sequenced(partition)
     }
 
     /// The partition's last entry, sequenced or not.
     pub fn last(&self, partition: PartitionId) -> Position {
-        self.core.partitions.get(partition).map_or(Position::ZERO, |log| log.last)
+        self.core.last(partition)
     }
 
     /// The partition's first readable index. A new low-water mark shows here before it is durable.
@@ -261,16 +261,19 @@ impl Wal {
                 PendingOp::Batch(seq) => self.written(seq, result.map(|_| ()), events),
                 PendingOp::Making => self.made(io, result),
                 PendingOp::Read(job) => {
-                    self.read_done(io, *job, result);
-                    self.resume_reads(io);
+                    let (reader, cx) = &mut self.reads(io);
+                    reader.read_done(cx, *job, result);
+                    reader.resume_reads(cx);
                 }
                 PendingOp::OpenForRead(job) => {
-                    self.opened_for_read(io, *job, result);
-                    self.resume_reads(io);
+                    let (reader, cx) = &mut self.reads(io);
+                    reader.opened_for_read(cx, *job, result);
+                    reader.resume_reads(cx);
                 }
                 PendingOp::ReadExtent(read, extent) => {
-                    self.extent_read(io, read, extent, result);
-                    self.resume_reads(io);
+                    let (reader, cx) = &mut self.reads(io);
+                    reader.extent_read(cx, read, extent, result);
+                    reader.resume_reads(cx);
                 }
                 PendingOp::WriteSummary => {
                     let written = self.summaries.written(&mut self.core, io, result);
@@ -531,7 +534,8 @@ impl Wal {
         self.check_segment(io);
         self.core.submit(io, PendingOp::Batch(seq), op);
         if self.reader.has_waiting() {
-            self.resume_reads(io);
+            let (reader, cx) = &mut self.reads(io);
+            reader.resume_reads(cx);
         }
     }
 

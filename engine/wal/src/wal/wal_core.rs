@@ -144,6 +144,18 @@ impl WalCore {
         core
     }
 
+    /// The partition's last index in a submitted batch.
+    #[inline]
+    pub(super) fn sequenced(&self, partition: PartitionId) -> Index {
+        self.partitions.get(partition).map_or(Index::ZERO, |log| log.sequenced)
+    }
+
+    /// The partition's last entry, sequenced or not.
+    #[inline]
+    pub(super) fn last(&self, partition: PartitionId) -> Position {
+        self.partitions.get(partition).map_or(Position::ZERO, |log| log.last)
+    }
+
     /// Ends the service. Nothing more is reported.
     pub(super) const fn stop(&mut self) {
         self.failed = true;

@@ -47,7 +47,8 @@ impl Wal {
         self.reclaim_files();
         let (may, next_checkpoint) = (self.sorter_may(), self.checkpoints.next_from());
         if let Some(read) = self.sorter.advance(&mut self.core, io, may, next_checkpoint) {
-            self.begin_read(io, read);
+            let (reader, cx) = &mut self.reads(io);
+            reader.begin_read(cx, read);
         }
         self.scrubber.note_pass(self.sorter.findings());
     }

@@ -1,12 +1,13 @@
 //! The WAL's public read calls.
 
-use crate::error::ReadError;
 use crate::event::{ReadId, RecordRun, Sweep};
 use crate::index::seek::Seek;
 use crate::index::span::EntryLocation;
 use crate::segment::name::is_sorted;
 use crate::wal::Wal;
-use crate::wal::read::job::{READS_MAX, ReadJob};
+use crate::wal::read::context::ReadContext;
+use crate::wal::read::job::ReadJob;
+use crate::wal::read::reader::WalReader;
 use tidelog_io::Io;
 use tidelog_types::{Index, Lsn, PartitionId};
 
@@ -35,7 +36,8 @@ impl Wal {
         last: Index,
         bytes_max: usize,
     ) {
-        self.accept_read(io, ReadJob::new(read, partition, first, last, bytes_max));
+        let (reader, cx) = &mut self.reads(io);
+        reader.accept_read(cx, ReadJob::new(read, partition, first, last, bytes_max));
     }
 
     /// Like [`Self::read`], for a caller that sweeps the WAL for many partitions in the order of [`Self::position_of`].
@@ -51,12 +53,13 @@ impl Wal {
     ) {
         let mut job = ReadJob::new(read, partition, first, last, bytes_max);
         job.sweep = sweep;
-        self.accept_read(io, job);
+        let (reader, cx) = &mut self.reads(io);
+        reader.accept_read(cx, job);
     }
 
     /// Like [`Self::read`], from the entry that `seek` names. Beside the entries, this reads at most one piece of a
     /// summary, unless the disk is damaged. A target below the low-water mark yields the first entry kept, and one beyond
-    /// `last` yields [`ReadError::NotHere`].
+    /// `last` yields [`crate::ReadError::NotHere`].
     pub fn read_at(
         &mut self,
         io: &mut dyn Io,
@@ -70,7 +73,8 @@ impl Wal {
         let (Ok(first) | Err(first)) = found;
         let mut job = ReadJob::new(read, partition, first, last, bytes_max);
         job.seek = found.is_err().then_some(seek);
-        self.accept_read(io, job);
+        let (reader, cx) = &mut self.reads(io);
+        reader.accept_read(cx, job);
     }
 
     /// The entry that `seek` names, if the recent batches in memory can tell.
@@ -102,24 +106,9 @@ impl Wal {
         }
     }
 
-    fn accept_read(&mut self, io: &mut dyn Io, mut job: ReadJob) {
-        let ReadJob { read, partition, first, last, bytes_max, .. } = job;
-        self.core.clock = io.clock();
-        let log_last = self.last(partition);
-        if self.core.failed {
-            return self.tell(read, Err(ReadError::Closed));
-        }
-        let last = last.min(self.sequenced(partition));
-        if first == Index::ZERO || first > last {
-            return self.tell(read, Err(ReadError::NotHere { first, last: log_last }));
-        }
-        if let Some(run) = self.cached(partition, first, last, bytes_max) {
-            return self.tell(read, Ok(run));
-        }
-        if self.reader.under_way() >= READS_MAX {
-            return self.tell(read, Err(ReadError::Busy));
-        }
-        (job.last, job.wanted) = (last, last);
-        self.start_read(io, job);
+    /// The reader, and the other parts that its reads need.
+    pub(crate) fn reads<'a>(&'a mut self, io: &'a mut dyn Io) -> (&'a mut WalReader, ReadContext<'a>) {
+        let Wal { reader, core, scrubber, sorter, .. } = self;
+        (reader, ReadContext { io, core, scrubber, sorter })
     }
 }

@@ -1,6 +1,7 @@
 //! Reading entries back, from recent batches in memory or from the disk.
 
 mod calls;
+mod context;
 mod extents;
 mod gather;
 pub(crate) mod job;

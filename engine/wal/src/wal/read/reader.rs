@@ -13,8 +13,7 @@
 
 use crate::batch::frozen::{BatchExtent, OffsetPieces};
 use crate::error::ReadError;
-use crate::event::WalEvent;
-use crate::event::{ReadId, RecordRun};
+use crate::event::RecordRun;
 use crate::format::{PieceStart, visit_summary};
 use crate::index::seek::Seek;
 use crate::index::span::{EntryLocation, LookupSpan};
@@ -23,8 +22,8 @@ use crate::scan::segment_scan::SegmentScan;
 use crate::segment::contents::Health;
 use crate::segment::name;
 use crate::segment::table::{SegmentFile, SummaryPiece};
-use crate::wal::Wal;
 use crate::wal::operations::PendingOp;
+use crate::wal::read::context::ReadContext;
 use crate::wal::read::extents::Extents;
 use crate::wal::read::gather::Gathers;
 use crate::wal::read::job::{READS_MAX, REPEATS_MAX, ReadJob, ReadPurpose, ReadStage, TRIES_MAX};
@@ -32,7 +31,7 @@ use crate::wal::read::tail_cache::{RunBuilder, TailCache};
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use std::sync::Arc;
-use tidelog_io::{Io, IoError, IoErrorKind, Op, OpenMode, Output};
+use tidelog_io::{IoError, IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::record;
 use tidelog_types::{Incarnation, Index, Lsn, Monotonic, PartitionId, Position, RecordHeader, RecordKind};
@@ -85,7 +84,7 @@ impl WalReader {
     }
 
     /// Reads in flight, and those that wait.
-    pub(super) fn under_way(&self) -> usize {
+    fn under_way(&self) -> usize {
         self.in_flight + self.waiting.len()
     }
 
@@ -152,7 +151,7 @@ impl WalReader {
         Err(first)
     }
 
-    /// See [`Wal::cached`].
+    /// See [`crate::Wal::cached`].
     #[inline]
     pub(super) fn cached(
         &self,
@@ -196,65 +195,67 @@ impl WalReader {
             read_bytes: 0,
         })
     }
-}
 
-impl Wal {
-    pub(super) fn tell(&mut self, read: ReadId, result: Result<RecordRun, ReadError>) {
-        self.core.events.push(WalEvent::Read { read, result });
-    }
-
-    /// Delivers a read's result according to its purpose.
-    fn answer(&mut self, job: &ReadJob, result: Result<RecordRun, ReadError>) {
-        let core = &mut self.core;
-        match job.purpose {
-            ReadPurpose::Caller => self.tell(job.read, result),
-            ReadPurpose::Scrub => match result {
-                Ok(run) => self.scrubber.entries_read(core, job, run),
-                Err(error) => self.scrubber.read_failed(core, job, error),
-            },
-            // The bytes of a raw read are delivered in `read_done`, so this one has failed.
-            ReadPurpose::Sort => self.sorter.read_done(job.extent, result.map(|_| Bytes::new())),
+    /// Answers a caller's read from memory, refuses it, or starts it.
+    pub(super) fn accept_read(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
+        let ReadJob { read, partition, first, last, bytes_max, .. } = job;
+        cx.core.clock = cx.io.clock();
+        let log_last = cx.core.last(partition);
+        if cx.core.failed {
+            return cx.tell(read, Err(ReadError::Closed));
         }
+        let last = last.min(cx.core.sequenced(partition));
+        if first == Index::ZERO || first > last {
+            return cx.tell(read, Err(ReadError::NotHere { first, last: log_last }));
+        }
+        if let Some(run) = self.cached(cx.core, partition, first, last, bytes_max) {
+            return cx.tell(read, Ok(run));
+        }
+        if self.under_way() >= READS_MAX {
+            return cx.tell(read, Err(ReadError::Busy));
+        }
+        (job.last, job.wanted) = (last, last);
+        self.start_read(cx, job);
     }
 
-    pub(crate) fn start_read(&mut self, io: &mut dyn Io, mut job: ReadJob) {
+    pub(crate) fn start_read(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
         job.tries += 1;
-        self.plan_read(io, job);
+        self.plan_read(cx, job);
     }
 
     /// Plans the next step of a read from the current index.
-    pub(crate) fn plan_read(&mut self, io: &mut dyn Io, mut job: ReadJob) {
-        self.core.rest.end();
+    fn plan_read(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
+        cx.core.rest.end();
         job.shared = false;
-        let Some(log) = self.core.partitions.get(job.partition) else {
-            return self.answer(&job, Err(ReadError::NotHere { first: job.first, last: Position::ZERO }));
+        let Some(log) = cx.core.partitions.get(job.partition) else {
+            return cx.answer(&job, Err(ReadError::NotHere { first: job.first, last: Position::ZERO }));
         };
         job.last = job.last.min(log.sequenced);
         if let Some(seek) = job.seek {
-            let (Ok(first) | Err(first)) = self.reader.search(&self.core, job.partition, seek, job.first);
+            let (Ok(first) | Err(first)) = self.search(cx.core, job.partition, seek, job.first);
             job.first = first;
-            if let Some(run) = self.cached(job.partition, first, job.last, job.bytes_max) {
-                return self.answer(&job, Ok(run));
+            if let Some(run) = self.cached(cx.core, job.partition, first, job.last, job.bytes_max) {
+                return cx.answer(&job, Ok(run));
             }
         }
         let not_here = Err(ReadError::NotHere { first: job.first, last: log.last });
         match log.find(job.first) {
-            Some(_) if job.seek.is_some() && job.first > job.last => self.answer(&job, not_here),
-            None => self.answer(&job, not_here),
+            Some(_) if job.seek.is_some() && job.first > job.last => cx.answer(&job, not_here),
+            None => cx.answer(&job, not_here),
             Some(EntryLocation::Span(at)) if log.span(at).is_some_and(LookupSpan::is_damaged) => {
                 let (lsn, last) = log.span(at).map_or((Lsn(0), job.first), |span| (span.lsn, span.last()));
-                self.answer_damaged(&job, lsn, last);
+                cx.answer_damaged(&job, lsn, last);
             }
             Some(EntryLocation::Span(at)) => {
                 // Entries that are not durable are not on the disk, but in the cache once their batch is submitted.
                 // This may apply to later entries, and to the first one if it was moved since the read began.
-                let durable = self.core.durable;
+                let durable = cx.core.durable;
                 if log.span(at).is_some_and(|span| span.end() > durable) {
-                    return match self.cached(job.partition, job.first, job.last, job.bytes_max) {
-                        Some(run) => self.answer(&job, Ok(run)),
+                    return match self.cached(cx.core, job.partition, job.first, job.last, job.bytes_max) {
+                        Some(run) => cx.answer(&job, Ok(run)),
                         // The entry was moved, and its new batch is not submitted yet.
-                        None if job.purpose == ReadPurpose::Caller => self.reader.waiting.push(job),
-                        None => self.answer(&job, Err(ReadError::Busy)),
+                        None if job.purpose == ReadPurpose::Caller => self.waiting.push(job),
+                        None => cx.answer(&job, Err(ReadError::Busy)),
                     };
                 }
                 let spans = log.spans.range(at..).enumerate();
@@ -262,18 +263,18 @@ impl Wal {
                     spans.take_while(|(n, span)| *n == 0 || span.end() <= durable).map(|(_, span)| *span);
                 let planned = log
                     .span(at)
-                    .and_then(|span| self.core.files.holding(span.lsn))
+                    .and_then(|span| cx.core.files.holding(span.lsn))
                     .is_some_and(|segment| job.plan(spans, segment));
-                if planned { self.read_entries(io, job) } else { self.answer(&job, not_here) }
+                if planned { self.read_entries(cx, job) } else { cx.answer(&job, not_here) }
             }
-            Some(EntryLocation::Segment { segment, last }) => self.plan_old(io, job, segment, last),
+            Some(EntryLocation::Segment { segment, last }) => self.plan_old(cx, job, segment, last),
         }
     }
 
     /// Plans a read of entries up to `last` in the old segment at `base`.
-    fn plan_old(&mut self, io: &mut dyn Io, mut job: ReadJob, base: Lsn, last: Index) {
-        let Some(file) = self.core.files.get(base) else {
-            return self.answer(&job, Err(ReadError::Closed));
+    fn plan_old(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob, base: Lsn, last: Index) {
+        let Some(file) = cx.core.files.get(base) else {
+            return cx.answer(&job, Err(ReadError::Closed));
         };
         let end = file.end;
         // A summary may name later entries that were truncated since, and whose offsets were given again.
@@ -283,9 +284,9 @@ impl Wal {
             let own: Vec<_> = starts.filter(|s| s.partition == job.partition && s.index <= live).collect();
             job.first = job.first.max(seek.floor(own.len(), |at| own.get(at).map(|s| (s.index, s.before))));
         }
-        let spans = match self.reader.old_spans(file.summary.as_deref(), base, job.partition, job.first) {
+        let spans = match self.old_spans(file.summary.as_deref(), base, job.partition, job.first) {
             Ok(spans) => spans,
-            Err(piece) => return self.read_piece(io, job, base, piece),
+            Err(piece) => return self.read_piece(cx, job, base, piece),
         };
         if let Some(seek) = job.seek {
             let count = spans.partition_point(|s| s.first <= live);
@@ -295,347 +296,337 @@ impl Wal {
         let clipped = spans.iter().skip(wanted).take_while(|s| s.first <= last).map(|s| s.up_to(last));
         let holding = clipped.clone().next().filter(|s| s.first <= job.first);
         if let Some(span) = holding.filter(LookupSpan::is_damaged) {
-            return self.answer_damaged(&job, span.lsn, span.last());
+            return cx.answer_damaged(&job, span.lsn, span.last());
         }
         if holding.is_some() && job.plan(clipped, (base, end)) {
-            return self.read_entries(io, job);
+            return self.read_entries(cx, job);
         }
-        if matches!(self.reader.summaries.get(base), Some(Block::SegmentSpans(_))) {
+        if matches!(self.summaries.get(base), Some(Block::SegmentSpans(_))) {
             let (partition, index) = (job.partition, job.first);
-            let (file, why) = (self.core.path_of(base), "the entry is not in its segment".into());
+            let (file, why) = (cx.core.path_of(base), "the entry is not in its segment".into());
             let through = index;
-            return self
+            return cx
                 .answer(&job, Err(ReadError::Damaged { file, offset: 0, partition, index, through, why }));
         }
-        self.scan_segment(io, job, base);
-    }
-
-    /// Fails a read whose entries up to `last` were found damaged during the opening. The batch at `lsn` held them.
-    fn answer_damaged(&mut self, job: &ReadJob, lsn: Lsn, last: Index) {
-        let base = self.core.files.holding(lsn).map_or(lsn, |(base, _)| base);
-        let error = ReadError::Damaged {
-            file: self.core.path_of(base),
-            offset: lsn.0 - base.0,
-            partition: job.partition,
-            index: job.first,
-            through: last.min(job.last).max(job.first),
-            why: "its bytes were lost when the WAL was opened".into(),
-        };
-        self.answer(job, Err(error));
+        self.scan_segment(cx, job, base);
     }
 
     /// Reads a piece of the summary of the file at `base`.
-    fn read_piece(&mut self, io: &mut dyn Io, mut job: ReadJob, base: Lsn, piece: SummaryPiece) {
+    fn read_piece(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob, base: Lsn, piece: SummaryPiece) {
         job.base = if name::is_sorted(base) { base } else { name::summary_of(base) };
         job.extent = Lsn(piece.lsn.0 / PAGE * PAGE);
         job.extent_bytes = (piece.end().0 - job.extent.0).next_multiple_of(PAGE) as usize; // a piece
         job.stage = ReadStage::Summary(piece);
         job.shared = job.purpose == ReadPurpose::Caller;
-        if job.shared && self.reader.extents.is_reading(&job) {
-            return self.reader.waiting.push(job);
+        if job.shared && self.extents.is_reading(&job) {
+            return self.waiting.push(job);
         }
-        self.begin_read(io, job);
+        self.begin_read(cx, job);
     }
 
     /// Scans the whole file at `base`, because its summary is unavailable.
-    fn scan_segment(&mut self, io: &mut dyn Io, mut job: ReadJob, base: Lsn) {
-        let Some(file) = self.core.files.get(base) else {
-            return self.answer(&job, Err(ReadError::Closed));
+    fn scan_segment(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob, base: Lsn) {
+        let Some(file) = cx.core.files.get(base) else {
+            return cx.answer(&job, Err(ReadError::Closed));
         };
-        if self.reader.scanning && job.purpose == ReadPurpose::Caller {
-            return self.reader.waiting.push(job);
-        } else if self.reader.scanning {
-            return self.answer(&job, Err(ReadError::Busy));
+        if self.scanning && job.purpose == ReadPurpose::Caller {
+            return self.waiting.push(job);
+        } else if self.scanning {
+            return cx.answer(&job, Err(ReadError::Busy));
         }
         job.shared = false;
-        let scan = SegmentScan::new(&self.core.options, base, file);
-        tracing::warn!(file = %self.core.path_of(base).display(), "the summary is damaged; the whole file is read instead");
-        self.core.files.note_damage(base, Health::Damaged);
-        self.reader.scanning = true;
+        let scan = SegmentScan::new(&cx.core.options, base, file);
+        tracing::warn!(file = %cx.core.path_of(base).display(), "the summary is damaged; the whole file is read instead");
+        cx.core.files.note_damage(base, Health::Damaged);
+        self.scanning = true;
         job.base = base;
         (job.extent, job.extent_bytes) = scan.extent();
         job.stage = ReadStage::Segment(Box::new(scan));
-        self.begin_read(io, job);
+        self.begin_read(cx, job);
     }
 
     /// Reads entries from the disk, unless another partition's read provides them.
-    fn read_entries(&mut self, io: &mut dyn Io, mut job: ReadJob) {
+    fn read_entries(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
         if job.purpose == ReadPurpose::Caller {
-            let extents = &mut self.reader.extents;
-            let end =
-                self.core.files.holding(job.base).map_or(job.base, |(_, end)| end.min(self.core.durable));
+            let extents = &mut self.extents;
+            let end = cx.core.files.holding(job.base).map_or(job.base, |(_, end)| end.min(cx.core.durable));
             let shared = extents.shares(&mut job, end);
-            match extents.find(&job, self.core.clock.now) {
+            match extents.find(&job, cx.core.clock.now) {
                 Some((part, bytes)) => {
                     // If the cached bytes are damaged, read them from the disk again.
                     if let Ok(run) = part.extract(&bytes) {
-                        return self.extracted(io, job, RecordRun { read_bytes: 0, ..run });
+                        return self.extracted(cx, job, RecordRun { read_bytes: 0, ..run });
                     }
                 }
-                None if shared && extents.is_loading(&job) => return self.reader.waiting.push(job),
+                None if shared && extents.is_loading(&job) => return self.waiting.push(job),
                 None => {}
             }
             job.shared = shared;
         }
         if !job.shared {
-            job.choose_extents(if job.purpose == ReadPurpose::Caller {
-                self.reader.gathers.room()
-            } else {
-                1
-            });
+            job.choose_extents(if job.purpose == ReadPurpose::Caller { self.gathers.room() } else { 1 });
         }
-        self.begin_read(io, job);
+        self.begin_read(cx, job);
     }
 
     /// Delivers the entries of a read, or continues a search that has skipped them all.
-    fn extracted(&mut self, io: &mut dyn Io, mut job: ReadJob, run: RecordRun) {
+    fn extracted(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob, run: RecordRun) {
         if run.first > job.first && run.bytes == 0 {
             job.first = run.first;
-            return self.plan_read(io, job);
+            return self.plan_read(cx, job);
         }
-        self.answer(&job, Ok(run));
+        cx.answer(&job, Ok(run));
     }
 
     /// Resumes the waiting reads, after a read has ended or a batch was submitted.
-    pub(crate) fn resume_reads(&mut self, io: &mut dyn Io) {
-        for job in std::mem::take(&mut self.reader.waiting) {
-            match self.core.failed {
-                true => self.answer(&job, Err(ReadError::Closed)),
-                false => self.plan_read(io, job),
+    pub(crate) fn resume_reads(&mut self, cx: &mut ReadContext<'_>) {
+        for job in std::mem::take(&mut self.waiting) {
+            match cx.core.failed {
+                true => cx.answer(&job, Err(ReadError::Closed)),
+                false => self.plan_read(cx, job),
             }
         }
     }
 
-    pub(crate) fn begin_read(&mut self, io: &mut dyn Io, mut job: ReadJob) {
+    pub(crate) fn begin_read(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
         let scrubbed = job.purpose == ReadPurpose::Scrub && matches!(job.stage, ReadStage::Entries);
-        if scrubbed && !self.scrubber.begins_in_damage(&self.core, &mut job) {
+        if scrubbed && !cx.scrubber.begins_in_damage(cx.core, &mut job) {
             return;
         }
-        if self.core.files.get(name::owner(job.base)).is_none() {
-            return self.answer(&job, Err(ReadError::Closed));
+        if cx.core.files.get(name::owner(job.base)).is_none() {
+            return cx.answer(&job, Err(ReadError::Closed));
         }
-        self.core.open.pin(job.base);
-        self.reader.in_flight += 1;
+        cx.core.open.pin(job.base);
+        self.in_flight += 1;
         if job.shared {
-            self.reader.extents.begin(&job);
+            self.extents.begin(&job);
         }
-        if self.core.open.get(job.base).is_some() {
-            return self.submit_read(io, job);
+        if cx.core.open.get(job.base).is_some() {
+            return self.submit_read(cx, job);
         }
-        let open = Op::Open { path: self.core.path_of(job.base), mode: OpenMode::Read };
-        self.core.submit(io, PendingOp::OpenForRead(Box::new(job)), open);
+        let open = Op::Open { path: cx.core.path_of(job.base), mode: OpenMode::Read };
+        cx.core.submit(cx.io, PendingOp::OpenForRead(Box::new(job)), open);
     }
 
-    fn submit_read(&mut self, io: &mut dyn Io, job: ReadJob) {
-        let Some(file) = self.core.open.get(job.base) else {
-            return self.end_read(job, Err(ReadError::Closed));
+    fn submit_read(&mut self, cx: &mut ReadContext<'_>, job: ReadJob) {
+        let Some(file) = cx.core.open.get(job.base) else {
+            return self.end_read(cx, job, Err(ReadError::Closed));
         };
-        let (core, base, first) = (&mut self.core, job.base, (job.extent, job.extent_bytes));
+        let (base, first) = (job.base, (job.extent, job.extent_bytes));
         let mut submit = |pending, (extent, bytes): (Lsn, usize)| {
-            core.stats.disk_reads += 1;
-            core.stats.disk_read_bytes += bytes as u64;
-            let buffer = io.buffers().take(bytes);
-            core.submit(io, pending, Op::Read { file, offset: extent.0 - base.0, buffer });
+            cx.core.stats.disk_reads += 1;
+            cx.core.stats.disk_read_bytes += bytes as u64;
+            let buffer = cx.io.buffers().take(bytes);
+            cx.core.submit(cx.io, pending, Op::Read { file, offset: extent.0 - base.0, buffer });
         };
         if job.further.is_empty() || !matches!(job.stage, ReadStage::Entries) {
             return submit(PendingOp::Read(Box::new(job)), first);
         }
         let extents = [&[first], &job.further[..]].concat();
-        let read = self.reader.gathers.begin(job);
+        let read = self.gathers.begin(job);
         extents.into_iter().for_each(|extent| submit(PendingOp::ReadExtent(read, extent.0), extent));
     }
 
     #[inline(never)]
     pub(crate) fn extent_read(
         &mut self,
-        io: &mut dyn Io,
+        cx: &mut ReadContext<'_>,
         read: u64,
         extent: Lsn,
         result: Result<Output, IoError>,
     ) {
-        if let Some((job, result)) = self.reader.gathers.take(read, extent, result) {
-            self.read_done(io, job, result);
+        if let Some((job, result)) = self.gathers.take(read, extent, result) {
+            self.read_done(cx, job, result);
         }
     }
 
     #[inline(never)]
-    pub(crate) fn opened_for_read(&mut self, io: &mut dyn Io, job: ReadJob, result: Result<Output, IoError>) {
+    pub(crate) fn opened_for_read(
+        &mut self,
+        cx: &mut ReadContext<'_>,
+        job: ReadJob,
+        result: Result<Output, IoError>,
+    ) {
         match result {
             Ok(Output::Opened { file, .. }) => {
-                let open = &mut self.core.open;
+                let open = &mut cx.core.open;
                 if let Some(file) =
-                    open.insert(job.base, file).or_else(|| open.surplus(self.core.active.base()))
+                    open.insert(job.base, file).or_else(|| open.surplus(cx.core.active.base()))
                 {
-                    self.core.submit(io, PendingOp::Closing, Op::CloseFile { file });
+                    cx.core.submit(cx.io, PendingOp::Closing, Op::CloseFile { file });
                 }
-                self.submit_read(io, job);
+                self.submit_read(cx, job);
             }
-            Ok(_) => self.end_read(job, Err(ReadError::Closed)),
-            Err(error) if error.kind == IoErrorKind::NotFound && !self.core.failed => {
-                self.missing(io, job, error)
+            Ok(_) => self.end_read(cx, job, Err(ReadError::Closed)),
+            Err(error) if error.kind == IoErrorKind::NotFound && !cx.core.failed => {
+                self.missing(cx, job, error)
             }
-            Err(e) => self.end_read(job, Err(ReadError::Io(e))),
+            Err(e) => self.end_read(cx, job, Err(ReadError::Io(e))),
         }
     }
 
     /// Ends the read of a file that is gone. A missing summary is treated like a damaged one.
-    fn missing(&mut self, io: &mut dyn Io, job: ReadJob, error: IoError) {
+    fn missing(&mut self, cx: &mut ReadContext<'_>, job: ReadJob, error: IoError) {
         let is_summary = name::owner(job.base) != job.base;
-        self.core
+        cx.core
             .files
             .note_damage(name::owner(job.base), if is_summary { Health::Damaged } else { Health::Missing });
         if job.is_raw() {
-            return self.end_read(job, Err(ReadError::Io(error)));
+            return self.end_read(cx, job, Err(ReadError::Io(error)));
         } else if is_summary {
-            return self.looked_up(io, job, &Bytes::new());
+            return self.looked_up(cx, job, &Bytes::new());
         }
         let (partition, index) = (job.partition, job.first);
-        let Some(log) = self.core.partitions.get(partition) else {
-            return self.end_read(job, Err(ReadError::Closed));
+        let Some(log) = cx.core.partitions.get(partition) else {
+            return self.end_read(cx, job, Err(ReadError::Closed));
         };
         let last = log
             .next_in(job.base, index, job.last)
             .filter(|run| run.0 == index)
             .map_or(job.reaches(), |run| run.1);
-        let (file, through) = (self.core.path_of(job.base), log.last_of_generation(index, last).max(index));
+        let (file, through) = (cx.core.path_of(job.base), log.last_of_generation(index, last).max(index));
         let why = "the file is missing".into();
-        self.end_read(job, Err(ReadError::Damaged { file, offset: 0, partition, index, through, why }));
+        self.end_read(cx, job, Err(ReadError::Damaged { file, offset: 0, partition, index, through, why }));
     }
 
-    fn end_read(&mut self, job: ReadJob, result: Result<RecordRun, ReadError>) {
-        self.release(&job);
-        self.answer(&job, result);
+    fn end_read(&mut self, cx: &mut ReadContext<'_>, job: ReadJob, result: Result<RecordRun, ReadError>) {
+        self.release(cx, &job);
+        cx.answer(&job, result);
     }
 
-    pub(crate) fn release(&mut self, job: &ReadJob) {
-        self.reader.in_flight -= 1;
+    fn release(&mut self, cx: &mut ReadContext<'_>, job: &ReadJob) {
+        self.in_flight -= 1;
         if job.shared {
-            self.reader.extents.end(job);
+            self.extents.end(job);
         }
         if matches!(job.stage, ReadStage::Segment(_)) {
-            self.reader.scanning = false;
+            self.scanning = false;
         }
-        self.core.open.unpin(job.base);
+        cx.core.open.unpin(job.base);
     }
 
     #[inline(never)]
-    pub(crate) fn read_done(&mut self, io: &mut dyn Io, mut job: ReadJob, result: Result<Output, IoError>) {
+    pub(crate) fn read_done(
+        &mut self,
+        cx: &mut ReadContext<'_>,
+        mut job: ReadJob,
+        result: Result<Output, IoError>,
+    ) {
         // Retry, so that a transient error does not count as damage, after which a single voter would take no appends.
         let failed = result.as_ref().is_err_and(|e| e.kind == IoErrorKind::Device);
-        if failed && matches!(job.stage, ReadStage::Entries) && job.repeats < REPEATS_MAX && !self.core.failed
-        {
-            self.release(&job);
+        if failed && matches!(job.stage, ReadStage::Entries) && job.repeats < REPEATS_MAX && !cx.core.failed {
+            self.release(cx, &job);
             job.repeats += 1;
-            return self.plan_read(io, job);
+            return self.plan_read(cx, job);
         }
         if job.purpose == ReadPurpose::Sort {
-            self.release(&job);
+            self.release(cx, &job);
             let bytes = match result {
                 Ok(Output::Read { buffer, bytes }) => Ok(buffer.freeze().slice(..bytes)),
                 other => Err(other.err().map_or(ReadError::Closed, ReadError::Io)),
             };
-            return self.sorter.read_done(job.extent, bytes);
+            return cx.sorter.read_done(job.extent, bytes);
         }
         if job.purpose == ReadPurpose::Scrub && !job.is_looking_up() {
-            self.release(&job);
-            if let Some(job) = self.scrubber.read_done(&mut self.core, job, result) {
-                self.plan_read(io, job);
+            self.release(cx, &job);
+            if let Some(job) = cx.scrubber.read_done(cx.core, job, result) {
+                self.plan_read(cx, job);
             }
             return;
         }
         let looked_up = !matches!(job.stage, ReadStage::Entries);
         let (buffer, bytes) = match result {
             Ok(Output::Read { buffer, bytes }) => (buffer, bytes),
-            Ok(_) => return self.end_read(job, Err(ReadError::Closed)),
+            Ok(_) => return self.end_read(cx, job, Err(ReadError::Closed)),
             // An unreadable summary is treated like a damaged one.
             Err(e) if looked_up && e.kind == IoErrorKind::Device => {
-                return self.looked_up(io, job, &Bytes::new());
+                return self.looked_up(cx, job, &Bytes::new());
             }
             // Retry with one span. The unreadable page may lie between the spans, or affect only some of them.
             Err(e)
                 if e.kind == IoErrorKind::Device
-                    && !self.core.failed
+                    && !cx.core.failed
                     && (job.shared || job.has_several_spans()) =>
             {
-                self.release(&job);
+                self.release(cx, &job);
                 job.bytes_max = 1;
-                return self.plan_read(io, job);
+                return self.plan_read(cx, job);
             }
-            Err(e) if e.kind == IoErrorKind::Device && !self.core.failed => {
+            Err(e) if e.kind == IoErrorKind::Device && !cx.core.failed => {
                 // Unreadable bytes count as damage.
                 let error = ReadError::Damaged {
-                    file: self.core.path_of(job.base),
+                    file: cx.core.path_of(job.base),
                     offset: job.extent.0 - job.base.0,
                     partition: job.partition,
                     index: job.first,
                     through: job.reaches().max(job.first),
                     why: e.to_string(),
                 };
-                return self.end_read(job, Err(error));
+                return self.end_read(cx, job, Err(error));
             }
-            Err(e) => return self.end_read(job, Err(ReadError::Io(e))),
+            Err(e) => return self.end_read(cx, job, Err(ReadError::Io(e))),
         };
-        if self.core.failed {
-            return self.end_read(job, Err(ReadError::Closed));
+        if cx.core.failed {
+            return self.end_read(cx, job, Err(ReadError::Closed));
         }
         let data = buffer.freeze().slice(..bytes);
         if looked_up {
-            return self.looked_up(io, job, &data);
+            return self.looked_up(cx, job, &data);
         }
-        let there = self.core.partitions.get(job.partition).is_some_and(|log| job.retain_indexed_spans(log));
+        let there = cx.core.partitions.get(job.partition).is_some_and(|log| job.retain_indexed_spans(log));
         if !there {
-            self.release(&job);
+            self.release(cx, &job);
             if job.tries >= TRIES_MAX {
-                return self.answer(&job, Err(ReadError::Truncated));
+                return cx.answer(&job, Err(ReadError::Truncated));
             }
             let first = job.first;
-            if first > self.sequenced(job.partition) {
-                let last = self.last(job.partition);
-                return self.answer(&job, Err(ReadError::NotHere { first, last }));
+            if first > cx.core.sequenced(job.partition) {
+                let last = cx.core.last(job.partition);
+                return cx.answer(&job, Err(ReadError::NotHere { first, last }));
             }
             if job.seek.is_none()
-                && let Some(run) = self.cached(job.partition, first, job.last, job.bytes_max)
+                && let Some(run) = self.cached(cx.core, job.partition, first, job.last, job.bytes_max)
             {
-                return self.answer(&job, Ok(run));
+                return cx.answer(&job, Ok(run));
             }
-            return self.start_read(io, job);
+            return self.start_read(cx, job);
         }
         if job.shared {
-            self.reader.extents.keep(job.extent, data.clone(), self.core.clock.now);
+            self.extents.keep(job.extent, data.clone(), cx.core.clock.now);
         }
         let result = job.extract(&data).map_err(|damage| ReadError::Damaged {
-            file: self.core.path_of(job.base),
+            file: cx.core.path_of(job.base),
             offset: damage.lsn.0 - job.base.0,
             partition: job.partition,
             index: damage.index,
             through: damage.through.min(job.last).max(damage.index),
             why: damage.why,
         });
-        self.release(&job);
+        self.release(cx, &job);
         match result {
-            Ok(run) => self.extracted(io, job, run),
-            Err(error) => self.answer(&job, Err(error)),
+            Ok(run) => self.extracted(cx, job, run),
+            Err(error) => cx.answer(&job, Err(error)),
         }
     }
 
     /// Continues a read with the summary piece or the segment bytes that locate its entries.
-    fn looked_up(&mut self, io: &mut dyn Io, mut job: ReadJob, data: &Bytes) {
+    fn looked_up(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob, data: &Bytes) {
         match std::mem::take(&mut job.stage) {
             ReadStage::Entries | ReadStage::Raw => {}
             ReadStage::Summary(piece) => {
-                self.release(&job);
+                self.release(cx, &job);
                 let base = name::owner(job.base);
                 let from = (piece.lsn.0 - job.extent.0) as usize; // below a page
                 let record = data.get(from..).unwrap_or_default();
-                if let Some(payload) = verified_piece(record, self.core.options.store, base, &piece) {
-                    self.reader.summaries.insert(piece.lsn, Block::piece(data.slice_ref(payload)));
-                    return self.plan_read(io, job);
+                if let Some(payload) = verified_piece(record, cx.core.options.store, base, &piece) {
+                    self.summaries.insert(piece.lsn, Block::piece(data.slice_ref(payload)));
+                    return self.plan_read(cx, job);
                 }
-                match self.core.partitions.get(job.partition).and_then(|log| log.find(job.first)) {
+                match cx.core.partitions.get(job.partition).and_then(|log| log.find(job.first)) {
                     Some(EntryLocation::Segment { segment, .. }) if segment == base => {
-                        self.scan_segment(io, job, base)
+                        self.scan_segment(cx, job, base)
                     }
-                    _ => self.plan_read(io, job),
+                    _ => self.plan_read(cx, job),
                 }
             }
             ReadStage::Segment(mut scan) => {
@@ -643,12 +634,12 @@ impl Wal {
                 if more {
                     (job.extent, job.extent_bytes) = scan.extent();
                     job.stage = ReadStage::Segment(scan);
-                    return self.submit_read(io, job);
+                    return self.submit_read(cx, job);
                 }
-                self.reader.summaries.insert(job.base, Block::SegmentSpans(Arc::new(scan.spans())));
+                self.summaries.insert(job.base, Block::SegmentSpans(Arc::new(scan.spans())));
                 job.stage = ReadStage::Segment(scan);
-                self.release(&job);
-                self.plan_read(io, job);
+                self.release(cx, &job);
+                self.plan_read(cx, job);
             }
         }
     }

@@ -166,9 +166,10 @@ impl Wal {
                 return;
             }
             let read = self.scrubber.step(&mut self.core, &mut self.checkpoints);
+            let (reader, cx) = &mut self.reads(io);
             match read {
-                Some(job) if job.is_raw() => self.begin_read(io, job),
-                Some(job) => self.start_read(io, job),
+                Some(job) if job.is_raw() => reader.begin_read(cx, job),
+                Some(job) => reader.start_read(cx, job),
                 None => {}
             }
         }
