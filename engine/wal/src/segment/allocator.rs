@@ -46,7 +46,7 @@ const READY_MIN: usize = 2;
 /// the WAL's segments and of its budget if that is more: a pass frees that many at once.
 const SURPLUS_MIN: usize = 4;
 /// The absolute limit on surplus spares.
-pub(crate) const SURPLUS_MAX: usize = 32;
+const SURPLUS_MAX: usize = 32;
 /// Maximum pause between two writes of zeros.
 const REST_MAX: Duration = Duration::from_millis(200);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);

@@ -6,7 +6,7 @@ use tidelog_io::FileId;
 use tidelog_types::Lsn;
 
 /// Maximum files kept open, including the active segment but not those that are being read.
-pub(crate) const FILES_OPEN_MAX: usize = 16;
+const FILES_OPEN_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 struct OpenFile {

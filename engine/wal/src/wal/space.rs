@@ -12,12 +12,10 @@
 //! The WAL does not query the file system itself. The caller does, and reports the result ([`Wal::note_space`]).
 
 use super::Wal;
-use super::background::sort::output::RANGES_MAX;
 use super::wal_core::WalCore;
 use crate::event::WalEvent;
 use crate::options::Options;
-use crate::segment::allocator::{Pressure, RESERVED_SEGMENTS, SURPLUS_MAX};
-use crate::segment::open_files::FILES_OPEN_MAX;
+use crate::segment::allocator::{Pressure, RESERVED_SEGMENTS};
 use tidelog_io::Space;
 use tidelog_types::{Monotonic, PartitionId};
 
@@ -33,15 +31,6 @@ impl Options {
     /// The minimum disk space for the WAL to accept entries: the active segment, the next one, and the reserved ones.
     pub const fn least_bytes(segment_bytes: u64) -> u64 {
         segment_bytes.saturating_mul(2 + RESERVED_SEGMENTS as u64)
-    }
-
-    /// Maximum files that the WAL has open at once, not counting further ones held by reads in flight.
-    pub const fn files_open_max(&self) -> usize {
-        let spares = if self.spares > RESERVED_SEGMENTS { self.spares } else { RESERVED_SEGMENTS };
-        // The next segment, the spares with their surplus, the one being prepared, and one for a header repair.
-        let prepared = 1 + spares + PASS_SPARES_MAX as usize + SURPLUS_MAX + 2;
-        // The files of a pass, and a summary.
-        FILES_OPEN_MAX + prepared + RANGES_MAX + 2
     }
 }
 

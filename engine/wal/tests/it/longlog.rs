@@ -197,16 +197,18 @@ fn one_full_segment_holds_up_no_empty_ones() {
 /// Segments that nobody reads are closed, and reopened by a read.
 #[test]
 fn cold_segments_are_closed_and_opened_when_they_are_read() {
+    // Files that are read, prepared segments, and the files of a pass and a summary.
+    const OPEN_MAX: usize = 16 + 39 + 34;
     let mut rig = Rig::opened(23, whole());
     for i in 0..900u64 {
         rig.write(0, &[i as u8; 8000]);
-        assert!(rig.world.open_files(NODE) <= rig.options.files_open_max(), "{}", rig.world.open_files(NODE));
+        assert!(rig.world.open_files(NODE) <= OPEN_MAX, "{}", rig.world.open_files(NODE));
     }
     assert!(segments(&rig).len() > 30);
     assert!(rig.check_all(), "all of it is read");
     rig.flush();
     rig.rest(Duration::from_millis(20));
-    assert!(rig.world.open_files(NODE) <= rig.options.files_open_max(), "{}", rig.world.open_files(NODE));
+    assert!(rig.world.open_files(NODE) <= OPEN_MAX, "{}", rig.world.open_files(NODE));
 }
 
 /// Crashes at every operation of a script with all kinds of background work, and sometimes in the following opening.
