@@ -13,8 +13,6 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use html::escape;
-
 use crate::report::Report;
 use html::{Cell, Html};
 use section::Section;

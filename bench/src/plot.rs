@@ -12,6 +12,6 @@ mod unit;
 
 pub(crate) use axis::{Axis, nines};
 pub(crate) use bars::{Bar, Bars, Column};
-pub(crate) use canvas::Colour;
+pub(crate) use canvas::{Colour, escape};
 pub(crate) use chart::{Chart, ChartSeries, stack};
 pub(crate) use unit::Unit;

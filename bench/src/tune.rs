@@ -79,7 +79,7 @@ enum Loop {
 impl Loop {
     /// Returns the bytes a day beside the latency, if the device counts them. They are shown, and decide nothing.
     fn written(self, turns: &[[Report; 2]]) -> Option<Row> {
-        let row = Row::of_turns("written_gb_per_day", turns, search::CONFIRMATION_ALPHA);
+        let row = Row::of_turns("written_gb_per_day", turns, outcome::CONFIRMATION_ALPHA);
         (self == Loop::Open && row.a > 0.0).then_some(row)
     }
 }

@@ -1,8 +1,17 @@
 //! Records in a byte stream: one on each line, or each with its length in front.
 
-use crate::commands::Framing;
 use std::io::{BufRead, Read, Write};
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
+
+/// The framing of records in a byte stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
+pub(crate) enum Framing {
+    /// One record on each line; the line end does not belong to it
+    #[default]
+    Lines,
+    /// Each record is preceded by its length, a 32-bit little-endian number
+    Length,
+}
 
 /// Why the input has no next record.
 #[derive(Debug, thiserror::Error)]

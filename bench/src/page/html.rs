@@ -1,10 +1,6 @@
 //! [`Html`]: a piece of a page. It is the only place that writes tags, and it escapes all text that it is given.
 
-/// Escapes text for the content of an element or for a quoted attribute.
-pub(crate) fn escape(text: &str) -> String {
-    let entities = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&quot;"), ('\'', "&#39;")];
-    entities.iter().fold(text.to_owned(), |text, (from, to)| text.replace(*from, to))
-}
+use crate::plot::escape;
 
 /// A cell of a table.
 #[derive(Clone, Debug, Default)]

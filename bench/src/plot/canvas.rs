@@ -104,7 +104,7 @@ fn compact(svg: String, title: &str) -> String {
     let root = format!(
         "/svg\" role=\"img\" aria-label=\"{}\" font-size=\"13\" font-family=\"system-ui,sans-serif\" fill='#737C87' \
          stroke-linejoin=\"round\">",
-        crate::page::escape(title)
+        escape(title)
     );
     let changes = [
         (" font-family=\"sans-serif\" font-size=\"1\"", ""),
@@ -122,6 +122,12 @@ fn compact(svg: String, title: &str) -> String {
     let svg = svg.replace(|c: char| c.is_control() || matches!(c, '\u{FFFE}' | '\u{FFFF}'), "");
     let elements = svg.replace("><", ">\n<").replace(">\n</text>", "></text>");
     elements.lines().filter(|line| !line.ends_with("></text>")).flat_map(|line| [line, "\n"]).collect()
+}
+
+/// Escapes text for the content of an element or for a quoted attribute.
+pub(crate) fn escape(text: &str) -> String {
+    let entities = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&quot;"), ('\'', "&#39;")];
+    entities.iter().fold(text.to_owned(), |text, (from, to)| text.replace(*from, to))
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! The result of a search: as JSON, as a page for people, and as a profile file.
 
-use super::search::CONFIRMATION_ALPHA;
 use super::{Loop, TuneOptions};
 use crate::compare::{Row, Table, Verdict};
 use crate::error::BenchError;
@@ -11,6 +10,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog::config::{Config, profile_text};
 
+pub(super) const CONFIRMATION_ALPHA: f64 = 0.05;
 /// The first words of each profile that a search writes.
 pub const PROFILE_HEAD: &str = "Written by `tidelog tune`";
 

@@ -6,7 +6,7 @@
 
 use super::arena::Arena;
 use super::candidate::Candidate;
-use super::outcome::{Attempt, Conclusion, RaceOutcome, TuneResult};
+use super::outcome::{Attempt, CONFIRMATION_ALPHA, Conclusion, RaceOutcome, TuneResult};
 use super::{Goal, Loop};
 use crate::Load;
 use crate::compare::{Row, Verdict};
@@ -27,7 +27,6 @@ const RACE_MAX: usize = 12;
 const RACE_ALPHA: f64 = 0.1;
 const CONFIRMATION_MIN: usize = 10;
 const CONFIRMATION_MAX: usize = 40;
-pub(super) const CONFIRMATION_ALPHA: f64 = 0.05;
 /// A figure that seems worse by more than this factor counts as worse, even if it is too noisy to be sure.
 const LOSS_MAX: f64 = 1.1;
 

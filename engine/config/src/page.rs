@@ -1,7 +1,7 @@
 //! Human-readable output: the effective configuration, the explanation of a key, and the reference page.
 
 use super::key::{Key, Scope};
-use super::profile::{PROFILES, ProfileKind, named};
+use super::profile::{PROFILES, ProfileKind, named, one_line};
 use super::relation::RELATIONS;
 use super::{Config, Origin, keys};
 use std::fmt;
@@ -78,11 +78,6 @@ pub(super) fn effective(config: &Config) -> String {
             writeln!(text, "{} = {value} # {}", key.short(), one_line(&config.origin(key.name).to_string()));
     }
     text
-}
-
-/// Replaces control characters, which a file name can contain and a TOML comment cannot.
-pub(super) fn one_line(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 /// The reference of all keys and profiles, in Markdown: `docs/configuration.md`.

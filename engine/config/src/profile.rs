@@ -4,7 +4,6 @@
 //! configuration's keys, files (the last one first), the device's profile, the goal's. No profile changes durability
 //! (R12): profiles set only keys that [tune](crate::Key::tunes).
 
-use super::page::one_line;
 use super::{Config, ConfigError, Diagnostic, Origin, document, table};
 use std::path::Path;
 
@@ -231,4 +230,9 @@ pub fn profile_text(heading: &str, values: &[(&str, &str, &str)]) -> Result<Stri
         }
     }
     document::read_profile(&mut config, &text, "the new profile").map(|()| text)
+}
+
+/// Replaces control characters, which a file name can contain and a TOML comment cannot.
+pub(super) fn one_line(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

@@ -7,6 +7,7 @@
 use super::export::Exports;
 use super::format::SnapshotHeader;
 use super::give::{SnapshotSender, WantedPiece};
+use super::io_tags::IoTags;
 use super::job::{JobStep, SnapshotJob};
 use super::pace::{SnapshotPace, piece_bytes};
 use super::remove::SnapshotRemover;
@@ -22,7 +23,7 @@ use crate::request::{AdminReply, BusyReason, InvalidReason, Reply, RequestError,
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
-use tidelog_io::{Completion, Io, IoTag, Op};
+use tidelog_io::Completion;
 use tidelog_types::{Monotonic, PartitionId};
 
 /// The maximum number of requests that wait for a snapshot of one partition.
@@ -34,18 +35,6 @@ const LATER: Duration = Duration::from_millis(50);
 /// The time for which a snapshot waits for its state machine before it is parked, and the most that are parked.
 const PARK_AFTER: Duration = Duration::from_secs(1);
 const PARKED_MAX: usize = 32;
-
-/// The counter for the I/O tokens of snapshot operations.
-#[derive(Debug, Default)]
-pub(super) struct IoTags(u64);
-
-impl IoTags {
-    pub(super) fn submit(&mut self, io: &mut dyn Io, op: Op) -> u64 {
-        self.0 += 1;
-        io.submit(IoTag::engine(self.0), op);
-        self.0
-    }
-}
 
 pub(crate) struct Snapshots {
     data_dir: DataDir,

@@ -4,9 +4,9 @@
 //! read last. After a broken channel or a restart of either node, the peer resumes from where it was. One piece is read
 //! at a time, and none is sent while more urgent data fills the channel.
 
-use super::driver::IoTags;
 use super::files;
 use super::format::CHUNK_BYTES;
+use super::io_tags::IoTags;
 use super::pace::piece_bytes;
 use crate::model::data_dir::DataDir;
 use crate::model::transport::SnapshotMessage;

@@ -23,6 +23,7 @@
 mod driver;
 mod export;
 mod give;
+mod io_tags;
 mod job;
 mod pace;
 mod remove;

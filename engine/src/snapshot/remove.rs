@@ -2,8 +2,8 @@
 //!
 //! Nothing is synced, and a failure is only logged: the next opening finds the directory and asks again.
 
-use super::driver::IoTags;
 use super::files;
+use super::io_tags::IoTags;
 use crate::model::data_dir::DataDir;
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -11,9 +11,9 @@
 //!   if it is damaged.
 //! - **Not known here.** Which replica needs a snapshot, and whether it is of use. The replica decides that.
 
-use super::driver::IoTags;
 use super::files::{self, BASE_BYTES_MAX};
 use super::format::{ChunkKind, FormatError, SnapshotHeader, SnapshotVerifier};
+use super::io_tags::IoTags;
 use super::pace::{SnapshotPace, piece_bytes};
 use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
 use crate::model::data_dir::DataDir;

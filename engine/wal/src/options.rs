@@ -7,6 +7,10 @@ use std::path::PathBuf;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES, SEGMENT_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, ShardId};
 
+/// The newest epoch is rewritten whole if it has at most this many bytes, so that its segment is reclaimed. A start
+/// that adds little then costs no segment. On a full disk the epoch may have one batch more: it has begun with the tail
+/// of its predecessor, which can be too much for a pass.
+pub(crate) const FOLD_BYTES_MAX: u64 = 1 << 20;
 /// Maximum batches in flight at once.
 pub const IN_FLIGHT_LIMIT: usize = 4;
 /// The minimum of `batch_bytes_max`, which the footer and the reserve for control records need.

@@ -7,7 +7,6 @@ use crate::foretold::OpeningPrediction;
 use crate::machine::{Journal, MachineStep};
 use crate::platter;
 use crate::profile::{PORT, Profile};
-use crate::run::DISK_TROUBLE;
 use crate::shared_io::SharedIo;
 use crate::statements::Statements;
 use crate::tap::{SentMessages, TapIo, TapTransport};
@@ -30,6 +29,18 @@ use tidelog_sim::{CrashPoint, Random, World};
 use tidelog_testing::internal::{SimProcess, SimShard, net_options};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Index, NodeId, PartitionId, ShardId};
+
+/// The faults that excuse a failed process.
+pub(crate) const DISK_TROUBLE: [&str; 8] = [
+    "write error",
+    "short write",
+    "no space",
+    "sync error, data kept",
+    "sync error, data doomed",
+    "sync error, data dropped",
+    "read error",
+    "name error",
+];
 
 /// The way in which a node's process ended by itself.
 #[derive(Clone, PartialEq, Eq, Debug)]

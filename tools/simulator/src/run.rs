@@ -25,7 +25,7 @@ mod stalls;
 
 use crate::SimOptions;
 use crate::checkers::{Checkers, Verdict, Violation, broken, ensure};
-use crate::cluster::{Cluster, ProcessExit};
+use crate::cluster::{Cluster, DISK_TROUBLE, ProcessExit};
 use crate::faults::{InjectedFault, STALL_NS, Schedule};
 use crate::hostile::{Behaviours, HostileMember};
 use crate::panics;
@@ -59,17 +59,6 @@ const MEMBERS: u64 = 10 << 20;
 const TAIL_TRIES: u64 = 40;
 /// A run with at least this many seconds under faults has all trials of the calm.
 const ALL_TRIALS_FROM_SECONDS: u64 = 60;
-/// The faults that excuse a failed process.
-pub(crate) const DISK_TROUBLE: [&str; 8] = [
-    "write error",
-    "short write",
-    "no space",
-    "sync error, data kept",
-    "sync error, data doomed",
-    "sync error, data dropped",
-    "read error",
-    "name error",
-];
 
 /// A run in progress.
 struct Run {

@@ -1,10 +1,10 @@
 //! `tidelog append`: appends records and prints the outcome of each.
 
 use super::log::NamedPartition;
-use super::{ClusterArgs, Framing, RecordArgs};
+use super::{ClusterArgs, RecordArgs};
 use crate::failure::{Exit, Failure};
 use crate::flag;
-use crate::framing::{InputError, Records};
+use crate::framing::{Framing, InputError, Records};
 use crate::interrupted;
 use crate::logging;
 use crate::output::{Failures, Output, OutputArgs, Printer, count};

@@ -34,6 +34,7 @@ pub(crate) mod wal;
 
 use crate::failure::Failure;
 use crate::flag;
+use crate::framing::Framing;
 use tidelog_net::client::ConsistentCore;
 use tidelog_net::{Client, ClientOptions};
 use tidelog_types::Address;
@@ -87,14 +88,4 @@ pub(crate) struct RecordArgs {
     /// Format of the records in the input, or on stdout with --output text
     #[arg(long, value_enum, default_value_t = Framing::Lines)]
     pub(crate) framing: Framing,
-}
-
-/// The framing of records in a byte stream.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
-pub(crate) enum Framing {
-    /// One record on each line; the line end does not belong to it
-    #[default]
-    Lines,
-    /// Each record is preceded by its length, a 32-bit little-endian number
-    Length,
 }

@@ -1,9 +1,9 @@
 //! `tidelog read`: prints committed records.
 
-use super::{ClusterArgs, Framing, RecordArgs};
+use super::{ClusterArgs, RecordArgs};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
-use crate::framing;
+use crate::framing::{self, Framing};
 use crate::output::{Output, OutputArgs, Printer, escaped, iso_time};
 use base64::Engine as _;
 use serde::Serialize;

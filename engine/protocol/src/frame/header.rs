@@ -1,12 +1,13 @@
 //! The frame header: `docs/formats/wire.md`.
 
 use super::WireError;
-use super::request::WAIT_POLICY_BYTES;
 use bytes::BufMut;
 use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX};
 use tidelog_types::record::record_bytes;
 use tidelog_types::{checksum, u32_at, u64_at};
 
+/// Length of the payload of a *Read* frame.
+pub(super) const WAIT_POLICY_BYTES: usize = 64;
 /// Length of the header. Frames and their parts are padded to a multiple of it.
 pub const HEADER_BYTES: usize = 64;
 /// The version of the format.

@@ -1,6 +1,6 @@
 //! Frames of requests.
 
-use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX};
+use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX, WAIT_POLICY_BYTES};
 use super::reader::Reader;
 use super::{FrameHeader, FrameKind, WireError, padded, put_frame_head};
 use crate::{
@@ -195,9 +195,6 @@ pub fn is_waitable_read(request: &Request) -> bool {
         _ => false,
     }
 }
-
-/// Length of the payload of a *Read* frame.
-pub(super) const WAIT_POLICY_BYTES: usize = 64;
 
 /// The level of a read, as a number.
 const fn level_code(level: Level) -> u64 {

@@ -17,7 +17,7 @@
 use crate::batch::frozen::BatchLink;
 use crate::error::{Finding, OpenError, Verdict};
 use crate::format::BatchHeader;
-use crate::options::Options;
+use crate::options::{FOLD_BYTES_MAX, Options};
 use crate::recovery::find_checkpoint::{self, CheckpointSearch, LoadedCheckpoint};
 use crate::recovery::quarantine;
 use crate::scan::directory::{
@@ -78,11 +78,6 @@ pub struct RecoveryReport {
     /// Damaged checkpoints: the position where each ends, and its defect.
     pub bad_checkpoints: Vec<(Lsn, String)>,
 }
-
-/// The newest epoch is rewritten whole if it has at most this many bytes, so that its segment is reclaimed. A start
-/// that adds little then costs no segment. On a full disk the epoch may have one batch more: it has begun with the tail
-/// of its predecessor, which can be too much for a pass.
-pub(crate) const FOLD_BYTES_MAX: u64 = 1 << 20;
 
 /// The result of reading the WAL.
 #[derive(Default)]

@@ -4,7 +4,7 @@
 
 use super::{SaveCallback, Wal};
 use crate::event::CloseOutcome;
-use crate::recovery::open::FOLD_BYTES_MAX;
+use crate::options::FOLD_BYTES_MAX;
 use core::time::Duration;
 use tidelog_io::Io;
 use tidelog_types::{Monotonic, PartitionId};

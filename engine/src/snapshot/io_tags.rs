@@ -1,0 +1,15 @@
+//! The tags by which snapshots recognise their completions.
+
+use tidelog_io::{Io, IoTag, Op};
+
+/// The counter for the I/O tokens of snapshot operations.
+#[derive(Debug, Default)]
+pub(super) struct IoTags(u64);
+
+impl IoTags {
+    pub(super) fn submit(&mut self, io: &mut dyn Io, op: Op) -> u64 {
+        self.0 += 1;
+        io.submit(IoTag::engine(self.0), op);
+        self.0
+    }
+}
