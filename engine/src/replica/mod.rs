@@ -23,6 +23,7 @@
 //! |---|---|
 //! | `requests`, `peers` | the requests of clients; the messages of the other replicas |
 //! | `queued`, `writes`, `packing` | the room that a write needs; runs of appends, and operations; appends that share an entry |
+//! | `operations`, `goal_progress`, `recovery` | the checks of operations; the log against the catalog; orders after a lost quorum |
 //! | `reads`, `extent` | the [`ReadHandler`], which serves reads and queries; the place of a read in the committed records |
 //! | `context`, `outbox` | the parts of the shard that a call borrows; the notices that it leaves for the shard |
 //! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
@@ -31,6 +32,7 @@
 //! | `deletions` | the entries of the core that a full disk takes |
 //! | `fencing` | the check of an append's fencing token |
 //! | `machine`, `slot`, `apply_share` | the progress of a state machine; the thread of its calls; its share of a turn |
+//! | `machine_driver` | the way of entries to the state machine |
 //! | `imported_state` | the snapshot that a restore has written into the log |
 //! | `core_machine`, `stall` | the state machine of the consistent core; its failure at an entry |
 //! | `snapshots`, `snapshot_files` | the [`Snapshotter`], which begins, offers and installs snapshots; the reading of their files |
@@ -50,17 +52,21 @@ pub(crate) mod core_machine;
 pub(crate) mod deletions;
 mod extent;
 mod fencing;
+mod goal_progress;
 mod heartbeats;
 mod imported_state;
 mod log_writer;
 mod machine;
+mod machine_driver;
 mod margin;
+mod operations;
 mod outbox;
 mod packing;
 mod peers;
 pub(crate) mod queued;
 mod read_queue;
 mod reads;
+mod recovery;
 mod repairer;
 mod replicator;
 mod requests;
@@ -79,6 +85,7 @@ mod writes;
 
 pub(crate) use apply_share::ApplyBudget;
 pub(crate) use context::{Context, Scratch};
+pub(crate) use goal_progress::GoalProgress;
 pub(crate) use machine::{CapturedState, Machine};
 pub(crate) use outbox::{Outbox, ReplicaMetrics};
 pub(crate) use read_queue::{PARKED_MAX, READS_WAITING_MAX};
@@ -91,12 +98,14 @@ use crate::mailbox::origin::Origin;
 use crate::model::keep::{HeldBy, RetentionOptions};
 use crate::model::transport::PeerBody;
 use crate::request::{Bounds, DamageStatus, RequestError, TransferReason, UnavailableReason};
-use crate::services::{PendingRead, ReadFor};
+use crate::services::PendingRead;
 use applier::Applier;
 use copies::StateCopies;
 use core_machine::CoreMachine;
 use heartbeats::HeartbeatState;
 use log_writer::{AppendSource, LogWriter};
+use machine_driver::MachineDriver;
+use operations::OperationRules;
 use read_queue::{ReadQueue, RoundWaiter};
 use reads::ReadHandler;
 use repairer::{RepairContext, Repairer};
@@ -203,7 +212,7 @@ impl PartitionReplica {
             schedule: Schedule::NEW,
         };
         new.applier.start(&new.replica, clock.now);
-        new.note_machine();
+        new.machine_driver().report();
         new
     }
 
@@ -332,7 +341,7 @@ impl PartitionReplica {
         self.read_again_at = self.read_again_at.filter(|at| *at > cx.clock.now);
         self.replica.environment_mut().disk = cx.disk;
         self.heartbeats().handle_incoming(cx.liveness, cx.clock);
-        self.note_machine();
+        self.machine_driver().report();
         let before = self.replica.status().stall_transfer_target;
         self.replica.tick(cx.clock, &mut cx.scratch.effects);
         if let Some(to) = self.replica.status().stall_transfer_target
@@ -513,7 +522,7 @@ impl PartitionReplica {
                 leader = self.replica.leader().map(NodeId::get),
                 "role"
             );
-            self.advance_machine(cx);
+            self.machine_driver().advance(cx);
             self.transfers.poll(cx, &self.replica);
         }
     }
@@ -561,7 +570,7 @@ impl PartitionReplica {
             }
             (RoundWaiter::Refusal(origin, error), ReadOutcome::At(_)) => cx.respond(origin, Err(error)),
             (RoundWaiter::Operation(origin, awaited), ReadOutcome::At(_)) => {
-                let response = self.outcome_of(cx.clock, awaited);
+                let response = OperationRules::of(&mut self.replica).outcome_of(cx.clock, awaited);
                 cx.respond(origin, response);
             }
             (request, ReadOutcome::NotLeader) => {
@@ -588,7 +597,7 @@ impl PartitionReplica {
         // A base that repairs the log may remove entries that the state machine has not applied.
         if self.replica.log().base().index > removed {
             self.applier.skip_to(self.replica.log().base().index);
-            self.note_machine();
+            self.machine_driver().report();
         }
         let commit_applies = cx.scratch.effects.committed.is_some();
         self.settle(cx, AppendSource::None);
@@ -649,14 +658,22 @@ impl PartitionReplica {
 
     // --- the state machine ----------------------------------------------------------------------------------
 
+    #[inline(always)]
+    fn machine_driver(&mut self) -> MachineDriver<'_> {
+        MachineDriver { replica: &mut self.replica, applier: &mut self.applier }
+    }
+
     /// Applies committed entries, as far as this turn's share allows, and resumes the appends and reads that waited.
     #[inline]
     pub(crate) fn apply(&mut self, cx: &mut Context<'_>) {
-        self.advance_machine(cx);
+        self.machine_driver().advance(cx);
         let applied = self.applier.processed_to();
         let limit = self.replica.applicable_after(applied);
         match self.applier.machine() {
-            Some(_) => self.feed_machine(cx, limit),
+            Some(_) => {
+                let may_read = self.read_again_at.is_none();
+                self.machine_driver().feed(cx, limit, may_read);
+            }
             None => self.applier.note_applicable(limit),
         }
         if self.applier.has_committed_waiters() {
@@ -664,24 +681,6 @@ impl PartitionReplica {
         }
         if self.reads.parked() > 0 {
             self.wake_readers(cx);
-        }
-    }
-
-    /// Gives the state machine the entries up to `limit`.
-    #[inline(never)]
-    fn feed_machine(&mut self, cx: &mut Context<'_>, limit: Index) {
-        while let Some((first, last, bytes_max)) = self.applier.next_run(limit)
-            && cx.applying.may_apply(self.id, cx.io.moment())
-        {
-            match cx.wal.cached(self.id, first, last, bytes_max) {
-                Some(run) => self.apply_run(cx, run),
-                None if self.read_again_at.is_some() => break,
-                None => {
-                    let Some(read) = cx.reads.start(ReadFor::Apply { partition: self.id }) else { break };
-                    self.applier.set_reading(true);
-                    cx.wal.read(cx.io, read, self.id, first, last, bytes_max);
-                }
-            }
         }
     }
 
@@ -695,35 +694,10 @@ impl PartitionReplica {
         self.applier.set_reading(false);
         if let Some(run) = run {
             if self.applier.is_next(&run) {
-                self.apply_run(cx, run);
+                self.machine_driver().apply_run(cx, run);
             }
             self.apply(cx);
         }
-    }
-
-    fn apply_run(&mut self, cx: &mut Context<'_>, run: RecordRun) {
-        let times = (cx.clock.now, cx.applying.end_of_run(cx.io.moment()));
-        let mut results = take(&mut cx.scratch.results);
-        let bytes = self.applier.apply_run((&self.replica, run), times, &mut results, cx);
-        cx.scratch.results = results;
-        cx.applying.consume(bytes);
-        self.advance_machine(cx);
-    }
-
-    /// Takes the outcome of the state machine's last call, and passes its consequences on.
-    #[inline]
-    fn advance_machine(&mut self, cx: &mut Context<'_>) {
-        if self.applier.machine().is_some() {
-            self.poll_machine(cx);
-        }
-    }
-
-    #[inline(never)]
-    fn poll_machine(&mut self, cx: &mut Context<'_>) {
-        self.applier.advance(&self.replica, cx.clock.now, cx);
-        let failure = self.applier.machine_mut().and_then(Machine::take_failure);
-        failure.into_iter().for_each(|error| cx.outbox.fail(error));
-        self.note_machine();
     }
 
     /// The state of the core. `None` if this is a replica of another partition, or the state is being restored.
@@ -762,14 +736,6 @@ impl PartitionReplica {
     /// Records whether the partition feeds a state machine on any node.
     pub(crate) fn set_fed(&mut self, fed: bool) {
         self.replica.environment_mut().is_plain = fed && self.applier.machine().is_none();
-    }
-
-    /// Tells the protocol whether there is a state machine, and whether it lacks a snapshot.
-    fn note_machine(&mut self) {
-        if !self.replica.status().marking {
-            self.replica.environment_mut().lacks_state = self.applier.lacks(&self.replica);
-        }
-        self.replica.environment_mut().has_state_machine = self.applier.machine().is_some();
     }
 
     // --- snapshots and retention ----------------------------------------------------------------------------
@@ -811,7 +777,7 @@ impl PartitionReplica {
         retainer.forget_fetchers(view, now);
         if may_write
             && retainer.begin_check(view, now)
-            && !self.trails_catalog(cx)
+            && !GoalProgress::of(&self.replica).trails_catalog(cx)
             && self.replica.handle(cx.clock, Input::Retain, &mut cx.scratch.effects)
         {
             let start = self.replica.log().newest_state().start();

@@ -3,6 +3,7 @@
 
 use super::log_writer::AppendSource;
 use super::queued::Blocked;
+use super::recovery::RecoveryHandler;
 use super::stall::CoreStall;
 use super::transfer::{WAITING_MAX, reason};
 use super::writes::oversized;
@@ -16,7 +17,7 @@ use crate::services::PendingRead;
 use tidelog_consensus::{Change, ChangeRefused, NoTransfer};
 use tidelog_metadata::Command;
 use tidelog_protocol::RUN_RECORD_BYTES_MAX;
-use tidelog_types::{Generation, Index, NodeId, Position};
+use tidelog_types::{Index, NodeId};
 
 impl PartitionReplica {
     /// Whether a request writes to the log of a leader. Only such a request may have to wait for room in the WAL.
@@ -112,12 +113,20 @@ impl PartitionReplica {
                 self.reconfigure(cx, origin, expect, voters.clone(), learners.clone());
             }
             Request::Admin(Admin::Transfer { to, .. }) => self.ask_transfer(cx, origin, to),
-            Request::Admin(Admin::Forget { .. }) => self.forget(cx, origin),
+            Request::Admin(Admin::Forget { .. }) => {
+                let is_last_copy = copies::is_last(self, cx.catalog);
+                if RecoveryHandler::of(&mut self.replica).forget(cx, origin, is_last_copy) {
+                    self.settle(cx, AppendSource::None);
+                }
+            }
             Request::Admin(Admin::PrepareRecovery { generation, chosen, .. }) => {
-                self.prepare_recovery(cx, origin, generation, chosen)
+                RecoveryHandler::of(&mut self.replica).prepare(cx, origin, generation, chosen);
+                self.settle(cx, AppendSource::None);
             }
             Request::Admin(Admin::Recover { end, prepared, ref kept, .. }) => {
-                self.recover_alone(cx, origin, end, prepared, kept)
+                if RecoveryHandler::of(&mut self.replica).recover_alone(cx, origin, end, prepared, kept) {
+                    self.settle(cx, AppendSource::None);
+                }
             }
             // The shard answers all others itself.
             _ => {
@@ -209,81 +218,6 @@ impl PartitionReplica {
             }
         }
         changed.map(drop)
-    }
-
-    /// Handles an operator's statement that this replica no longer belongs to the partition.
-    fn forget(&mut self, cx: &mut Context<'_>, origin: Origin) {
-        if copies::is_last(self, cx.catalog) {
-            let (node, id) = (self.replica.member().node, self.id);
-            let why = format!(
-                "node {node} keeps its replica of partition {id}, because no member runs its state machine. `tidelog partition forget-state {id}` gives the state up"
-            );
-            return cx.respond(origin, Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
-        }
-        if self.replica.forget(cx.clock, &mut cx.scratch.effects) {
-            cx.respond(origin, Ok(Reply::Admin(AdminReply::Forgotten)));
-            return self.settle(cx, AppendSource::None);
-        }
-        let why = format!(
-            "node {} keeps its replica of partition {}: no other node says that it was removed, or a leader counts it as a member. \
-             `tidelog member remove` removes a member",
-            self.replica.member().node,
-            self.id
-        );
-        cx.respond(origin, Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
-    }
-
-    /// Handles an operator's request to prepare for the recovery of a lost quorum at the replica on `chosen`.
-    fn prepare_recovery(
-        &mut self,
-        cx: &mut Context<'_>,
-        origin: Origin,
-        generation: Generation,
-        chosen: NodeId,
-    ) {
-        let answer = match self.replica.prepare_recovery(
-            cx.clock,
-            generation,
-            chosen,
-            &mut cx.scratch.effects,
-        ) {
-            Ok(true) => {
-                tracing::info!(partition = %self.id, %generation, %chosen, "the replica is prepared for a recovery");
-                Ok(Reply::Admin(AdminReply::Prepared))
-            }
-            Ok(false) => Err(RequestError::busy(RETRY_AFTER)),
-            Err(why) => {
-                let node = self.replica.member().node;
-                let why =
-                    format!("node {node} does not prepare the recovery of partition {}: {why}", self.id);
-                Err(RequestError::invalid(InvalidReason::NotPermitted, why))
-            }
-        };
-        cx.respond(origin, answer);
-        self.settle(cx, AppendSource::None);
-    }
-
-    /// Handles an operator's request to continue with this replica as the only voter, after the quorum was lost.
-    fn recover_alone(
-        &mut self,
-        cx: &mut Context<'_>,
-        origin: Origin,
-        end: Position,
-        prepared: Generation,
-        kept: &[NodeId],
-    ) {
-        let node = self.replica.member().node;
-        match self.replica.recover_alone(cx.clock, end, prepared, kept, &mut cx.scratch.effects) {
-            Ok(position) => {
-                tracing::warn!(partition = %self.id, entry = %position.index, "the majority is lost, as an operator says: the partition goes on with this node as its only voter");
-                cx.respond(origin, Ok(Reply::Admin(AdminReply::Reconfigured { position })));
-                self.settle(cx, AppendSource::None);
-            }
-            Err(why) => {
-                let why = format!("node {node} does not go on alone with partition {}: {why}", self.id);
-                cx.respond(origin, Err(RequestError::invalid(InvalidReason::NotPermitted, why)));
-            }
-        }
     }
 
     // --- leadership transfers -------------------------------------------------------------------------------

@@ -7,32 +7,29 @@
 use super::applier::Applier;
 use super::fencing::{FenceCheck, check_token};
 use super::log_writer::AppendSource;
+use super::operations::OperationRules;
 use super::packing::{Pack, PackLimits, packed_records};
 use super::read_queue::{AwaitedReply, READS_WAITING_MAX, RoundWaiter};
 use super::{AwaitedEntry, Context, PartitionReplica, Waiter};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::origin::{Origin, QueuedRequest};
 use crate::request::{
-    Batch, BusyReason, Conditions, Cursor, Description, InvalidReason, Operation, Reply, Request,
-    RequestError, Response, SessionScope, TakenOver, UnavailableReason, Write,
+    Batch, BusyReason, Conditions, InvalidReason, Operation, Request, RequestError, SessionScope, TakenOver,
+    UnavailableReason, Write,
 };
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{Admitted, Log, OWN_FENCES_MAX, Proposal, Refused, RoundKind, SESSIONS_MAX};
-use tidelog_metadata::{Eras, FirstCursors, Goal, GrantedTokens, Quota};
+use tidelog_metadata::{FirstCursors, Goal, GrantedTokens, Quota};
 use tidelog_types::limits::{CURSORS_MAX, PAYLOAD_BYTES_MAX};
 use tidelog_types::record::{record_bytes, records};
 use tidelog_types::{
-    Authority, Clock, Control, EntryMeta, Fence, Import, Index, Offset, Offsets, PartitionId, Position,
-    PrincipalId, RecordKind, SessionKey, SessionRef, SessionTerms, checksum,
+    Authority, Control, EntryMeta, Fence, Import, Offset, Offsets, Position, PrincipalId, RecordKind,
+    SessionKey, SessionRef, SessionTerms, checksum,
 };
-use tidelog_wal::Seek;
 
 /// The retry delay for a writer whose fencing token the consistent core may just have granted.
 const GRANTED_AFTER: Duration = Duration::from_millis(5);
-
-/// A trim that releases this many bytes frees more than its entry takes from the reserve of a full disk.
-const TRIM_PAYS_FROM: u64 = 64 << 10;
 
 /// The answer to writers during a leadership transfer. The retry delay is the usual duration of the last part of a
 /// planned transfer.
@@ -147,7 +144,7 @@ impl PartitionReplica {
         key: SessionKey,
         terms: SessionTerms,
     ) {
-        if let Some(error) = self.refusal_of_session(cx, key) {
+        if let Some(error) = OperationRules::of(&mut self.replica).refusal_of_session(cx, key) {
             return cx.respond(origin, Err(error));
         }
         let owner = PrincipalId::of_session(key);
@@ -171,16 +168,6 @@ impl PartitionReplica {
             }
             Err(refused) => self.refuse(cx, origin, refused, None),
         }
-    }
-
-    /// Checks a new session against the quota of its client.
-    fn refusal_of_session(&mut self, cx: &Context<'_>, key: SessionKey) -> Option<RequestError> {
-        let (access, owner) = (cx.catalog?.access(), PrincipalId::of_session(key));
-        // Without an account, the key is a node's or an admin's.
-        let limit = access.limit(owner, Quota::Sessions).filter(|_| access.knows(owner))?;
-        let why = Quota::Sessions.reached(limit);
-        let now = self.replica.agreed_time(cx.clock)?;
-        self.replica.log().exceeds_sessions(key, now, limit).then_some(RequestError::Denied { why })
     }
 
     fn await_known(&mut self, cx: &mut Context<'_>, waiter: Waiter, position: Position) {
@@ -209,10 +196,10 @@ impl PartitionReplica {
                     Err(refused) => self.refuse(cx, origin, refused, None),
                 };
             }
-            Operation::Trim { before, by } => (
-                Proposal::Trim { below: before, hint: self.entry_before(cx, before.offset), by },
-                Some(before),
-            ),
+            Operation::Trim { before, by } => {
+                let hint = OperationRules::of(&mut self.replica).entry_before(cx, before.offset);
+                (Proposal::Trim { below: before, hint, by }, Some(before))
+            }
             Operation::Seal { by } => (Proposal::Seal { by }, None),
             Operation::TakeOver { key, token, window } => (Proposal::TakeOver { key, token, window }, None),
             Operation::CloseSession { key, session } => {
@@ -226,14 +213,17 @@ impl PartitionReplica {
                 (Proposal::Cursor { name, at: None, expiry_ms: 0, by }, None)
             }
         };
-        if let Some(error) = self.refusal_of_operation(cx, &operation) {
+        if let Some(error) = OperationRules::of(&mut self.replica).refusal_of(cx, &self.writer, &operation) {
             return self.refuse_with(cx, origin, error);
         }
         let admitted = match self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects) {
             Ok(admitted) => admitted,
             Err(refused) => return self.refuse(cx, origin, refused, asked.map(|at| at.offset)),
         };
-        if cx.wal.is_full() && matches!(admitted, Admitted::New(_)) && self.is_rationed(&operation) {
+        if cx.wal.is_full()
+            && matches!(admitted, Admitted::New(_))
+            && OperationRules::of(&mut self.replica).is_rationed(&operation)
+        {
             cx.ration.take(cx.clock.now);
         }
         let receipt = admitted.receipt();
@@ -281,103 +271,10 @@ impl PartitionReplica {
         self.confirm(cx, RoundWaiter::Operation(origin, AwaitedReply::Bounds));
     }
 
-    /// Returns the refusal of a change for reasons that the protocol does not know.
-    fn refusal_of_operation(&mut self, cx: &Context<'_>, operation: &Operation) -> Option<RequestError> {
-        if self.id == PartitionId::CORE {
-            let why = "the consistent core manages its own log: it takes no trim, seal, take-over or cursor";
-            return Some(RequestError::invalid(InvalidReason::NotPermitted, why));
-        }
-        if self.replica.log().newest_state().is_deleted() {
-            return None;
-        }
-        if cx.wal.is_full() {
-            let pause = cx.ration.wait(cx.clock.now).filter(|_| self.is_rationed(operation));
-            if let Some(retry_after) = pause.or(self.writer.is_blocked().then_some(RETRY_AFTER)) {
-                return Some(RequestError::Busy { retry_after, reason: BusyReason::DiskFull });
-            }
-        }
-        let first = self.bounds().start;
-        match *operation {
-            // A snapshot has removed records above the log start.
-            Operation::SetCursor { name, at, .. }
-                if (self.replica.state().start()..first).contains(&at.offset) && !name.unpack().is_hold() =>
-            {
-                Some(RequestError::Truncated { first })
-            }
-            Operation::Trim { by, .. }
-            | Operation::Seal { by }
-            | Operation::SetCursor { by, .. }
-            | Operation::DeleteCursor { by, .. } => {
-                // The successor's token may never reach the log: a seal or a quota refuses its appends.
-                let fence = by.fence()?;
-                let newest = cx.granted.newest(fence.resource);
-                let has_successor = (fence.token < newest).then_some(RequestError::TokenTooOld { newest });
-                refusal_of_grant(self.replica.log(), cx.granted, fence).or(has_successor)
-            }
-            _ => None,
-        }
-    }
-
-    /// Whether an operation counts against the [`crate::services::FullDiskBudget`] of a full disk. A partition has one seal, and no more cursors
-    /// to delete than were set.
-    fn is_rationed(&self, operation: &Operation) -> bool {
-        match operation {
-            Operation::Trim { before, .. } => {
-                let from = |offset| self.replica.log().bytes_from_offset(offset);
-                from(self.replica.state().start()).saturating_sub(from(before.offset)) < TRIM_PAYS_FROM
-            }
-            Operation::TakeOver { .. } | Operation::CloseSession { .. } | Operation::SetCursor { .. } => true,
-            Operation::Seal { .. }
-            | Operation::DeleteCursor { .. }
-            | Operation::Describe
-            | Operation::BeginEra(_) => false,
-        }
-    }
-
-    /// Returns a committed entry at or before the one that holds `offset`, without I/O.
-    fn entry_before(&self, cx: &Context<'_>, offset: Offset) -> Index {
-        let seek = Seek::Offset(offset);
-        let found = cx.wal.find_cached(self.id, seek).unwrap_or_else(|_| cx.wal.floor(self.id, seek));
-        // The WAL names its first entry also for a record that only other replicas still have.
-        if found > cx.wal.low_water(self.id) {
-            found.min(self.replica.marks().high_water)
-        } else {
-            Index::ZERO
-        }
-    }
-
-    /// Returns the answer to an operation whose entry is committed.
-    pub(super) fn outcome_of(&mut self, clock: Clock, awaited: AwaitedReply) -> Response {
-        let now = self.replica.agreed_time(clock).unwrap_or(self.replica.log().newest_timestamp());
-        let (log, state) = (self.replica.log(), self.replica.state());
-        match awaited {
-            AwaitedReply::Bounds => Ok(Reply::Bounds(self.bounds())),
-            AwaitedReply::TakeOver(taken) => Ok(Reply::TakenOver(taken)),
-            AwaitedReply::Description if state.is_deleted() => Err(RequestError::LogDeleted),
-            AwaitedReply::Description => {
-                let cursors = state.cursors(now).map(|cursor| Cursor {
-                    name: cursor.name,
-                    offset: cursor.offset,
-                    bytes: log.record_bytes_from(cursor.offset),
-                    expires_in: cursor.expires.map(|at| Duration::from_millis(at.0.saturating_sub(now.0))),
-                });
-                Ok(Reply::Described(Box::new(Description {
-                    leader: self.replica.member().node,
-                    bounds: self.bounds(),
-                    bytes: self.bytes(),
-                    settings: state.settings(),
-                    settings_version: state.settings_version().unwrap_or(0),
-                    writer_token: state.writer(),
-                    cursors: cursors.collect(),
-                })))
-            }
-        }
-    }
-
     // --- the catalog ----------------------------------------------------------------------------------------
 
     /// On a leader, proposes the deletion or the settings that the catalog wants, unless the log has them. A refusal is
-    /// silent: the caller repeats the call until the goal is [attained](Self::attained).
+    /// silent: the caller repeats the call until the goal is [attained](super::GoalProgress::attained).
     ///
     /// An added partition writes its `cursors` before its first settings, and so before any record.
     pub(crate) fn propose_goal(&mut self, cx: &mut Context<'_>, goal: &Goal, cursors: Option<&FirstCursors>) {
@@ -401,32 +298,6 @@ impl PartitionReplica {
         }
         _ = self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects);
         self.settle(cx, AppendSource::None);
-    }
-
-    /// Whether the settings in the log may be outdated. A recovery can lose an acknowledged alteration, and the older
-    /// retention must not remove records that the newer one keeps.
-    pub(super) fn trails_catalog(&self, cx: &Context<'_>) -> bool {
-        let state = self.replica.log().newest_state();
-        let listed = cx.catalog.and_then(|map| Some((map.era(), map.held(self.id)?, map.goal(self.id)?)));
-        let Some((core, held, goal)) = listed else { return state.era().get() > 0 };
-        // A copy of the catalog that has heard of this era is not older than the recovery. A full disk takes no report.
-        let is_unconfirmed = match cx.wal.is_full() {
-            true => Eras { partition: state.era(), core }.both_recovered(held.compared),
-            false => state.era() > held.compared.partition,
-        };
-        is_unconfirmed || goal.version > state.settings_version().unwrap_or(0)
-    }
-
-    /// The committed settings and deletion, or `None` while damage hides them or the present era has no committed entry.
-    pub(crate) fn attained(&self) -> Option<Goal> {
-        let state = self.replica.state();
-        let is_known = self.replica.log().unknown_from(Index(1)).is_none();
-        (is_known && state.era() >= self.replica.generation().era()).then(|| Goal {
-            version: state.settings_version().unwrap_or(0),
-            settings: state.settings(),
-            deleted: state.is_deleted(),
-            era: state.era(),
-        })
     }
 
     // --- refusals -------------------------------------------------------------------------------------------
@@ -570,7 +441,7 @@ fn refusal_of_append(
 }
 
 /// Checks a fencing token against the consistent core's grants.
-fn refusal_of_grant(log: &Log, granted: &GrantedTokens, fence: Fence) -> Option<RequestError> {
+pub(super) fn refusal_of_grant(log: &Log, granted: &GrantedTokens, fence: Fence) -> Option<RequestError> {
     match check_token(fence, log.newest_token(fence.resource), log.token_floor(), granted) {
         FenceCheck::Good => None,
         FenceCheck::Unheard => {

@@ -16,7 +16,7 @@ use crate::model::space::{ShardSpace, SpaceRequirement};
 use crate::model::transport::ExpulsionReason;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::schedule::Partitions;
-use crate::replica::{Context, PartitionReplica, copies};
+use crate::replica::{Context, GoalProgress, PartitionReplica, copies};
 use crate::request::{Admin, Request, RequestError, Response};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -441,7 +441,7 @@ impl ReplicaView for PartitionReplica {
     }
 
     fn attained(&self) -> Option<Goal> {
-        PartitionReplica::attained(self)
+        GoalProgress::of(self.replica()).attained()
     }
 }
 
