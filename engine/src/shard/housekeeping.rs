@@ -74,7 +74,7 @@ impl Shard {
         if let Some(open) = self.state.open_mut().filter(|open| !open.replicas.early.is_empty()) {
             open.replicas.receive_early(self.clock.now);
         }
-        self.poll_new_partitions(io);
+        self.router().poll_new_partitions(io);
         Ok(())
     }
 
@@ -171,7 +171,7 @@ impl Shard {
             open.replicas.release_logs(&mut open.wal, self.clock.now, is_taken);
             self.population.follow_members(io, open, &mut self.network, self.clock);
         }
-        self.poll_new_partitions(io);
+        self.router().poll_new_partitions(io);
     }
 
     /// Takes the next steps of a stop, of the control plane and of the snapshots.
@@ -189,7 +189,7 @@ impl Shard {
         counted.into_iter().for_each(|(sizes, disk)| host.report_sizes(sizes, disk, shard_events));
         host.balance_leaders(io);
         host.run_controller(io, shard_events);
-        self.send_commands(io);
+        self.admin().send_commands(io);
         if let Some(open) = self.state.open_mut()
             && (open.snapshots.has_work() || open.replicas.want_snapshots() || open.outbox.has_news())
         {

@@ -68,7 +68,7 @@ use crate::model::state_machine::StateMachine;
 use crate::model::transport::{QueueLevel, Transport, TransportEvent};
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::{Context, PartitionReplica};
-use crate::request::{BusyReason, RequestError, SymptomKind};
+use crate::request::{BusyReason, Read, Reply, Request, RequestError, SymptomKind};
 use crate::services::ApplyThreads;
 use files::steady_clock::SteadyClock;
 use std::net::SocketAddr;
@@ -241,6 +241,11 @@ impl Shard {
         if let Some(open) = self.state.open_mut() {
             open.outbox.exclude(why);
         }
+    }
+
+    /// Records why the node could not make a raised feature level durable.
+    pub(crate) fn raise_failed(&mut self, why: String) {
+        self.control.level_raise.note_failure(why);
     }
 
     /// Whether the node should open this shard's WAL now.
@@ -647,7 +652,14 @@ impl Shard {
             siblings.poll(self.clock.now, |origin, response| self.network.answer(origin, response));
         for NodeRequest { origin, request, parts, missing, .. } in gathered {
             self.agenda.mark();
-            let response = self.merge_replies(&request, parts, missing);
+            let response = match request {
+                Request::Read(Read::Status { first, partitions_max }) => {
+                    let mut status = self.status().page(first, partitions_max);
+                    status::merge(&mut status, parts, missing, (first, partitions_max));
+                    Ok(Reply::Status(Box::new(status)))
+                }
+                _ => self.admin().merge_replies(&request, parts, missing),
+            };
             self.network.answer(origin, response);
         }
     }

@@ -3,30 +3,51 @@
 pub(super) mod admin;
 pub(super) mod cancel;
 pub(super) mod refusals;
+mod router;
 pub(super) mod siblings;
 pub(super) mod write_queue;
 
 use super::Shard;
 use super::replicas::Replicas;
-use crate::mailbox::origin::{Origin, QueuedRequest};
-use crate::request::{Read, Request, RequestError};
-use refusals::Refusals;
+use crate::mailbox::origin::Origin;
+use crate::request::{Read, Reply, Request};
+use admin::{AdminHandler, StatusRequest};
+use router::RequestRouter;
 use tidelog_io::Io;
-use tidelog_types::{PartitionId, ShardId};
+use tidelog_types::PartitionId;
 
 /// The maximum number of commands taken from the inbox in one turn.
 const COMMANDS_PER_TURN: usize = 4096;
 
 impl Shard {
     #[inline]
-    pub(super) fn refusals(&self) -> Refusals<'_> {
-        Refusals {
-            own: self.options.node,
+    pub(super) fn router(&mut self) -> RequestRouter<'_> {
+        RequestRouter {
+            options: &self.options,
             node: &self.node,
-            addresses: &self.network.addresses,
-            connected: &self.network.connected,
-            state: &self.state,
-            is_stopping: self.stop.refuses_work(),
+            stop: &self.stop,
+            state: &mut self.state,
+            network: &mut self.network,
+            siblings: &mut self.siblings,
+            clock: self.clock,
+        }
+    }
+
+    #[inline]
+    pub(super) fn admin(&mut self) -> AdminHandler<'_> {
+        AdminHandler {
+            router: RequestRouter {
+                options: &self.options,
+                node: &self.node,
+                stop: &self.stop,
+                state: &mut self.state,
+                network: &mut self.network,
+                siblings: &mut self.siblings,
+                clock: self.clock,
+            },
+            control: &mut self.control,
+            steady: &mut self.steady,
+            agenda: &mut self.agenda,
         }
     }
 
@@ -52,23 +73,6 @@ impl Shard {
         }
         self.inbox.free_room();
         self.pass_writes(io);
-    }
-
-    /// Returns a request that this shard must answer itself, and forwards all others.
-    pub(super) fn route_to_shard(&mut self, origin: Origin, request: Request) -> Option<(Origin, Request)> {
-        let Some(siblings) = &mut self.siblings else { return Some((origin, request)) };
-        // A shard has no address before all shards listen, and without a network.
-        let address = |shard: ShardId| {
-            let port = self.node.ports.get(usize::try_from(shard.get()).ok()?)?;
-            self.network.addresses.get(&self.options.node).map(|base| base.with_port(*port))
-        };
-        let mut refused = None;
-        let refuse = |origin, error| refused = Some((origin, error));
-        let transport = &mut *self.network.transport;
-        let own =
-            siblings.route(&self.options, self.clock.now, transport, (origin, request), address, refuse);
-        refused.into_iter().for_each(|(origin, error)| self.network.answer(origin, Err(error)));
-        own
     }
 
     /// Collects a write, or dispatches any other request. [`Self::pass_writes`] must follow the last request.
@@ -99,46 +103,21 @@ impl Shard {
 
     /// Finds the way of a read, or of a write that may have to wait or to be refused. All other requests are
     /// administration (`admin`).
+    #[inline(never)]
     fn dispatch(&mut self, io: &mut dyn Io, origin: Origin, request: Request) {
         let partition = match request {
             Request::Write(ref write) if write.partition() != PartitionId::CORE => write.partition(),
             Request::Read(Read::Records { partition, .. } | Read::Query { partition, .. }) => partition,
-            _ => return self.administer(io, origin, request),
-        };
-        if self.siblings.is_some() && !self.options.is_here(partition) {
-            return drop(self.route_to_shard(origin, request));
-        }
-        let refusal = self.refusals().of(partition, &request);
-        let queued = QueuedRequest::new(origin, partition, request);
-        let is_plain =
-            refusal.is_none() && self.state.open().is_some_and(|open| !open.replicas.writes.has_holds());
-        if !is_plain
-            && self.refusals().is_early(partition)
-            && let Some(open) = self.state.open_mut()
-        {
-            let refuse = |origin, error| self.network.answer(origin, Err(error));
-            return open.replicas.writes.await_leader(queued, open.end_of_wait(self.clock.now), refuse);
-        }
-        self.serve(io, refusal, queued);
-    }
-
-    #[inline(always)]
-    fn serve(&mut self, io: &mut dyn Io, refusal: Option<RequestError>, queued: QueuedRequest) {
-        match refusal {
-            Some(error) => self.network.answer(queued.origin, Err(error)),
-            None => self.with_replicas(io, |replicas, cx| replicas.give(cx, queued)),
-        }
-    }
-
-    /// Passes on the requests that need not wait longer for their partitions.
-    #[inline]
-    pub(super) fn poll_new_partitions(&mut self, io: &mut dyn Io) {
-        if let Some(open) = self.state.open_mut()
-            && (open.replicas.writes.has_holds() || !open.replicas.strays.is_empty())
-        {
-            for queued in open.release_early(self.clock.now) {
-                self.serve(io, self.refusals().of(queued.partition, &queued.request), queued);
+            _ => {
+                if let Some(StatusRequest { origin, first, partitions_max }) =
+                    self.admin().handle(io, origin, request)
+                {
+                    let status = Box::new(self.status().page(first, partitions_max));
+                    self.network.answer(origin, Ok(Reply::Status(status)));
+                }
+                return;
             }
-        }
+        };
+        self.router().route(io, origin, partition, request);
     }
 }
