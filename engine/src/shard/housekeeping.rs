@@ -52,7 +52,7 @@ impl Shard {
             }
         }
         self.state.check_machines()?;
-        self.drop_failed_wal(io);
+        self.teardown().drop_failed_wal(io);
         self.drain(io)?;
         self.disk.watch_space(io, self.clock.now, &mut self.state, &self.inbox.life_cycle.events);
         self.population.machines.threads.watch(self.clock.now, |&RunningCall { partition, call, .. }| {

@@ -4,22 +4,20 @@ pub(super) mod open_wal;
 pub(crate) mod recovery;
 pub(super) mod state;
 pub(super) mod stop;
+mod teardown;
 
 use super::{CLOSE_MAX, Shard};
-use crate::model::data_dir::DataDir;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
 use crate::model::options::Options;
-use crate::request::{RequestError, UnavailableReason};
+use crate::request::UnavailableReason;
 use crate::shard::lifecycle::recovery::{InitialPlacement, ReplayCollector};
-use crate::snapshot::Snapshots;
-use open_wal::OpenWal;
-use state::{Draining, State};
-use std::path::Path;
+use state::State;
 use std::sync::Arc;
+use teardown::Teardown;
 use tidelog_io::{Completion, Io, IoClass, IoErrorKind, Wait};
 use tidelog_types::Incarnation;
-use tidelog_wal::{OpenError, RecoveryReport, Wal, WalError, WalEvent};
+use tidelog_wal::{OpenError, RecoveryReport, Wal, WalEvent};
 
 /// Whether an opening failed for want of space.
 fn is_of_space(error: &OpenError) -> bool {
@@ -28,14 +26,6 @@ fn is_of_space(error: &OpenError) -> bool {
         OpenError::Io(error) => error.kind == IoErrorKind::NoSpace,
         _ => false,
     }
-}
-
-fn deleted(data_dir: &DataDir, segment: &Path) -> Error {
-    let why = format!(
-        "{} was deleted while the node was running. Start the node on an empty directory with `tidelog serve --join`, and run `tidelog member replace`. If no other node has the records, restore a backup",
-        segment.display()
-    );
-    data_dir.refusal(why)
 }
 
 /// An open WAL whose replicas have not started yet.
@@ -172,15 +162,7 @@ impl Shard {
         for completion in others {
             self.complete(io, completion.tag.class, |_| completion);
         }
-        self.drop_failed_wal(io);
-    }
-
-    /// Fails the shard if its WAL has reported an error. No input may reach the replicas between the two.
-    #[inline]
-    pub(super) fn drop_failed_wal(&mut self, io: &mut dyn Io) {
-        if let Some(why) = self.state.open_mut().and_then(|open| open.failure.take()) {
-            self.fail(io, &why);
-        }
+        self.teardown().drop_failed_wal(io);
     }
 
     /// Handles the completions that arrived during such a wait, except those that concern a WAL.
@@ -195,34 +177,17 @@ impl Shard {
         }
     }
 
-    /// Fails the shard after a WAL error, so that nothing more is acknowledged. All waiting requests are answered,
-    /// operations in flight drain and are discarded, and the WAL is then reopened.
-    pub(super) fn fail(&mut self, io: &mut dyn Io, error: &WalError) {
-        let why = error.to_string();
-        self.meter.failed();
-        self.inbox.life_cycle.events.publish(crate::mailbox::events::Event::ShardFailed { why: why.clone() });
-        let lacks_space = error.error.kind == IoErrorKind::NoSpace;
-        if lacks_space {
-            tracing::warn!(%why, "no space: nothing is acknowledged until the WAL is open again");
-            self.disk.space.back_off(self.clock.now);
-        } else {
-            tracing::error!(%why, "the shard has failed: nothing is acknowledged until its WAL is open again");
-        }
-        let is_fatal = self.disk.health.failed(self.clock.now, lacks_space);
-        self.abandon(io, UnavailableReason::Opening, "the shard is being recovered");
-        if let Some(OpenWal { liveness, disk, .. }) = self.state.open_mut() {
-            liveness.close(self.clock, *disk, |peer, heartbeat| {
-                self.network.transport.send_heartbeat(peer, heartbeat)
-            });
-        }
-        self.network.transport.flush(io);
-        if let Some((wal, snapshots)) = self.drop_replicas() {
-            // Another opening could find a part of the WAL, or an older copy.
-            let fatal = match error.is_deletion() {
-                true => Some(deleted(&self.options.data_dir, &error.file)),
-                false => is_fatal.then_some(Error::WalFailed { why }),
-            };
-            self.state = State::Draining(Draining::new(wal, snapshots, self.clock.now, fatal));
+    #[inline]
+    pub(super) fn teardown(&mut self) -> Teardown<'_> {
+        Teardown {
+            state: &mut self.state,
+            network: &mut self.network,
+            disk: &mut self.disk,
+            meter: &mut self.meter,
+            machines: &mut self.population.machines,
+            events: &self.inbox.life_cycle.events,
+            data_dir: &self.options.data_dir,
+            clock: self.clock,
         }
     }
 
@@ -243,27 +208,6 @@ impl Shard {
         Ok(())
     }
 
-    /// Answers all requests that wait for the open WAL.
-    fn abandon(&mut self, io: &mut dyn Io, reason: UnavailableReason, why: &str) {
-        self.with_replicas(io, |replicas, cx| replicas.abandon(cx, reason, why));
-        let askers = self.state.open_mut().map(|open| open.snapshots.abandon()).unwrap_or_default();
-        for origin in askers {
-            self.network.answer(origin, Err(RequestError::unavailable(reason, why)));
-        }
-        self.state.wake_answered();
-    }
-
-    /// Drops the replicas, and returns the WAL and its snapshots. The state machines are kept for the next opening.
-    fn drop_replicas(&mut self) -> Option<(Wal, Snapshots)> {
-        let open = self.state.take_open()?;
-        self.meter.wal_closes(&open);
-        let OpenWal { replicas, wal, snapshots, .. } = open;
-        self.population
-            .machines
-            .keep(replicas.partitions.into_iter().map(|(id, p)| (id, p.into_machine())).collect());
-        Some((wal, snapshots))
-    }
-
     /// Answers all requests, and closes the WAL with a checkpoint.
     ///
     /// # Errors
@@ -276,7 +220,7 @@ impl Shard {
                 "stopping: some requests were not answered in time, and their outcome is unknown. The node waits up to {} s for the disk",
                 CLOSE_MAX.as_secs()
             );
-            self.abandon(io, UnavailableReason::Stopped, "the node has stopped");
+            self.teardown().abandon(io, UnavailableReason::Stopped, "the node has stopped");
             self.network.transport.flush(io);
         }
         let until = io.clock().now.after(CLOSE_MAX);
@@ -300,8 +244,8 @@ impl Shard {
             unfinished += closed.unfinished;
             self.complete_except_wal(io, closed.others);
         }
-        self.abandon(io, UnavailableReason::Stopped, "the node has stopped");
-        self.drop_replicas();
+        self.teardown().abandon(io, UnavailableReason::Stopped, "the node has stopped");
+        self.teardown().drop_replicas();
         self.network.transport.flush(io);
         // One more submission sends the responses that were just queued.
         self.completions.clear();
