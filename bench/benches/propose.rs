@@ -30,7 +30,9 @@ fn leader() -> (Replica, Effects, Clock) {
     let mut replica = Replica::new(config, RestoredState::new(), clock);
     let mut effects = Effects::default();
     while !(replica.is_leader() && replica.marks().high_water == replica.log().last().index) {
-        clock.now = replica.deadline().max(clock.now.after(Duration::from_millis(1)));
+        clock.now = replica
+            .deadline_before(tidelog_types::Monotonic(u64::MAX))
+            .max(clock.now.after(Duration::from_millis(1)));
         replica.tick(clock, &mut effects);
         settle(&mut replica, &mut effects, clock);
     }

@@ -144,7 +144,7 @@ pub use proposal::{Admitted, Proposal, Receipt, Refused};
 pub use replica::{
     AnsweredHeartbeat, Environment, GAIN, GENERATIONS_LEFT_OUT, Input, LEASE_PROMISE_MAX, Lease, Marks,
     NoRecovery, Observation, Peer, ProposalRun, READS_MAX, Replica, Role, RoundKind, SPARE_ENTRIES,
-    SharedValues, Status,
+    SessionIds, SharedValues, Status,
 };
 pub use state::base::Base;
 pub use state::checkpoint::LoadError;

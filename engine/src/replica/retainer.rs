@@ -110,7 +110,7 @@ impl Retainer {
     #[inline(always)]
     pub(super) fn deadline(&self, view: RetentionView<'_>) -> Option<Monotonic> {
         let soon = self.upkeep_at.after(UPKEEP_EVERY);
-        let low_water = view.replica.low_water();
+        let low_water = view.replica.marks().low_water;
         if view.removable_below() > low_water {
             return Some(soon);
         }
@@ -131,7 +131,7 @@ impl Retainer {
         machine: &Machine,
         soon: Monotonic,
     ) -> Option<Monotonic> {
-        let (reached, low_water) = (view.applier.reached(), view.replica.low_water());
+        let (reached, low_water) = (view.applier.reached(), view.replica.marks().low_water);
         if reached < view.replica.applicable_after(reached) || view.applier.is_unavailable() {
             return Some(machine.retry_at().map_or(soon, |at| at.min(soon)));
         }

@@ -69,7 +69,8 @@ impl PartitionReplica {
                 break;
             }
             let Conditions { expected: expect, fence } = conditions.unwrap_or_default();
-            let session = session.map(|of| SessionRef { session: replica.session_in_log(of.session), ..of });
+            let session =
+                session.map(|of| SessionRef { session: replica.session_ids().in_log(of.session), ..of });
             if let Some(error) = refusal_of_append(
                 replica.log(),
                 cx.granted,
@@ -155,7 +156,7 @@ impl PartitionReplica {
         match self.replica.propose(cx.clock, Proposal::OpenSession { key, terms }, &mut cx.scratch.effects) {
             Ok(admitted) => {
                 let position = admitted.receipt().position;
-                let asked = AwaitedEntry::Session(self.replica.session_id(position));
+                let asked = AwaitedEntry::Session(self.replica.session_ids().for_client(position));
                 let Admitted::New(meta) = &admitted else {
                     return self.await_known(
                         cx,
@@ -203,7 +204,7 @@ impl PartitionReplica {
             Operation::Seal { by } => (Proposal::Seal { by }, None),
             Operation::TakeOver { key, token, window } => (Proposal::TakeOver { key, token, window }, None),
             Operation::CloseSession { key, session } => {
-                (Proposal::CloseSession { key, session: self.replica.session_in_log(session) }, None)
+                (Proposal::CloseSession { key, session: self.replica.session_ids().in_log(session) }, None)
             }
             Operation::SetCursor { name, at, expiry, by } => {
                 let name = name.unpack();
@@ -229,7 +230,7 @@ impl PartitionReplica {
         let receipt = admitted.receipt();
         let awaited = match operation {
             Operation::TakeOver { .. } => AwaitedReply::TakeOver(TakenOver {
-                session: self.replica.session_id(receipt.position),
+                session: self.replica.session_ids().for_client(receipt.position),
                 token: receipt.token,
                 end: receipt.offset,
                 era: receipt.position.generation.era(),
@@ -304,7 +305,7 @@ impl PartitionReplica {
 
     /// Answers a request that only a leader takes.
     pub(super) fn redirect_to_leader(&mut self, cx: &mut Context<'_>, origin: Origin) {
-        let error = self.error_of(cx, self.replica.not_leading(), None);
+        let error = self.error_of(cx, self.replica.status().redirect, None);
         cx.respond(origin, Err(error));
     }
 

@@ -389,7 +389,8 @@ impl Replica {
 
     /// Returns the refusal that a non-leader gives to requests for the leader. During a leadership transfer, clients
     /// are redirected to the target, which tells them to wait.
-    pub fn not_leading(&self) -> Refused {
+    #[inline]
+    pub(super) fn not_leading(&self) -> Refused {
         match self.contact.successor() {
             Some(node) if node == self.config.node && self.contact.leader().is_none() => {
                 Refused::Transferring
@@ -433,7 +434,7 @@ impl Replica {
     }
 
     /// Returns the position of the entry that opened a session. The generation is 0 if the entry is so many generations
-    /// below the log's base that its own is no longer known: see [`Replica::session_id`].
+    /// below the log's base that its own is no longer known: see [`crate::SessionIds::for_client`].
     fn position(&self, index: Index) -> Position {
         Position::new(index, self.log.generations().remembered_generation(index).unwrap_or(Generation::ZERO))
     }

@@ -62,6 +62,7 @@ impl LeaderContact {
         self.leader
     }
 
+    #[inline]
     pub(super) fn successor(&self) -> Option<NodeId> {
         self.successor
     }

@@ -36,7 +36,7 @@ use crate::message::{FreeMessage, Message};
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_types::limits::LEARNERS_MAX;
-use tidelog_types::{Clock, Generation, Index, NodeId, Position, SessionId, is_before_recovery};
+use tidelog_types::{Clock, Generation, NodeId, Position, is_before_recovery};
 
 /// The number of generations that a recovery skips, so that the lost replicas cannot catch up by their own elections.
 pub const GENERATIONS_LEFT_OUT: u64 = Generation::ERA;
@@ -179,34 +179,6 @@ impl Replica {
         self.enter(clock, content, effects);
     }
 
-    /// Returns the client-facing id of the session opened by the entry at `opening`, whose generation is 0 if it is no
-    /// longer known.
-    pub fn session_id(&self, opening: Position) -> SessionId {
-        let generation =
-            if opening.generation == Generation::ZERO { self.generation } else { opening.generation };
-        SessionId::of(Position::new(opening.index, generation))
-    }
-
-    /// Translates a client's session id into this log's id. A session that was lost with a majority gets an id that no
-    /// log has, because the entry at its index may since have opened another client's session.
-    ///
-    /// If that entry's generation is no longer known, the oldest known one is used. A session from before a recovery
-    /// may then expire although it was not lost.
-    #[inline]
-    pub fn session_in_log(&self, given: SessionId) -> SessionId {
-        if self.generation.0 < GENERATIONS_LEFT_OUT {
-            return given;
-        }
-        let index = Index(given.in_log().0);
-        let here = SessionId::of(Position::new(index, self.log.generations().generation_at_most(index)));
-        let is_same = if self.log.generations().remembered_generation(index).is_some() {
-            given == here
-        } else {
-            given >= here
-        };
-        if is_same { given.in_log() } else { SessionId(u64::MAX) }
-    }
-
     /// Whether a message comes from a replica that a recovery has dropped. That replica must not learn the generation,
     /// because the lost majority could then elect a leader above it.
     pub(super) fn is_from_dropped_replica(&self, from: Member, generation: Generation) -> bool {
@@ -226,6 +198,7 @@ impl Replica {
 mod tests {
     use super::*;
     use crate::{Config, Configuration, RestoredState};
+    use tidelog_types::Index;
 
     /// A recovery kept two voters beside the most learners. The node could not read that entry, and never started again.
     #[test]

@@ -17,11 +17,3 @@ pub struct Marks {
     /// The last index before the first damaged entry, or `last` if there is no damage.
     pub whole: Index,
 }
-
-impl Marks {
-    /// The last index that may be applied here: committed, durable on this node too, and nothing before it
-    /// damaged.
-    pub fn applicable(&self) -> Index {
-        self.high_water.min(self.durable).min(self.whole)
-    }
-}

@@ -38,6 +38,7 @@ mod repair;
 mod replicated_time;
 mod retention;
 mod rules;
+mod session_ids;
 mod shard_heartbeats;
 mod status;
 mod tickets;
@@ -53,6 +54,7 @@ pub use memory::SharedValues;
 pub use observation::Observation;
 pub use read_index::READS_MAX;
 pub use retention::GAIN;
+pub use session_ids::SessionIds;
 pub use shard_heartbeats::{AnsweredHeartbeat, Lease};
 pub use status::{Peer, Status};
 
@@ -352,7 +354,7 @@ impl Replica {
         }
     }
 
-    /// Runs the timers. Call it at [`Self::deadline`]; calls at other times are harmless.
+    /// Runs the timers. Call it at [`Self::deadline_before`]; calls at other times are harmless.
     pub fn tick(&mut self, clock: Clock, effects: &mut Effects) {
         if self.excluded {
             self.step_down(clock, effects); // a sole voter needs no peer to commit
@@ -368,12 +370,8 @@ impl Replica {
         }
     }
 
-    /// Returns the time at which [`Self::tick`] is next due.
-    pub fn deadline(&self) -> Monotonic {
-        self.deadline_before(Monotonic(u64::MAX))
-    }
-
-    /// Returns the earlier of [`Self::deadline`] and `bound`. A busy leader need not find out for this whether it is quiet.
+    /// Returns the time at which [`Self::tick`] is next due, or `bound` if that is earlier. A busy leader need not
+    /// find out for this whether it is quiet.
     #[inline(always)]
     pub fn deadline_before(&self, bound: Monotonic) -> Monotonic {
         let deadline = match &self.state {
@@ -449,6 +447,12 @@ impl Replica {
         &self.log
     }
 
+    /// The translation of session ids.
+    #[inline]
+    pub fn session_ids(&self) -> SessionIds<'_> {
+        SessionIds { log: &self.log, generation: self.generation }
+    }
+
     /// The partition's committed state. After a base, it may be ahead of the entries that are here. It lacks the effects
     /// of unknown entries.
     pub fn state(&self) -> &PartitionState {
@@ -462,7 +466,7 @@ impl Replica {
         self.log.end_at_least(replaced.map_or(self.log.high_water(), |replaced| replaced.marks.high_water))
     }
 
-    /// The marks. An entry may be applied once it is at or below [`Marks::applicable`].
+    /// The marks.
     #[inline(always)] // most callers use one of the marks
     pub fn marks(&self) -> Marks {
         let last = self.log.last().index;
@@ -480,7 +484,7 @@ impl Replica {
 
     /// See [`Marks::low_water`].
     #[inline]
-    pub fn low_water(&self) -> Index {
+    fn low_water(&self) -> Index {
         self.replaced_log().map_or(self.log.base().index.next(), |replaced| replaced.marks.low_water)
     }
 

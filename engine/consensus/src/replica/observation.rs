@@ -1,6 +1,6 @@
 //! Facts that the shard reports to a replica: about channels, shard heartbeats and its own process.
 //!
-//! An observation has no effects of its own. It may change [`Replica::deadline`], and the handling of later inputs.
+//! An observation has no effects of its own. It may change [`Replica::deadline_before`], and the handling of later inputs.
 //! `shard_heartbeats.rs` has the rules for quiescing and leases.
 
 use super::{AnsweredHeartbeat, Replica, RoleState};

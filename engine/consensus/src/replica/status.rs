@@ -1,6 +1,7 @@
 //! The state of a replica and of its peers, as the shard, reports and checkers see it.
 
 use super::{Environment, Replica, Role, RoleState};
+use crate::proposal::Refused;
 use core::time::Duration;
 use tidelog_types::{Generation, Index, Monotonic, NodeId, PartitionId};
 
@@ -30,6 +31,8 @@ pub struct Status {
     pub raising: bool,
     /// Whether the leader has removed the entries that this replica needs next, and a base is not enough.
     pub needs_snapshot: bool,
+    /// The answer to requests for the leader, while this replica does not lead.
+    pub redirect: Refused,
     /// The election time-out that the replica was given.
     pub election_timeout: Duration,
     /// The newest generation whose hard state is durable here.
@@ -122,6 +125,7 @@ impl Replica {
             marking: self.pending.snapshot().is_some() || self.pending.has_base(),
             raising: self.pending.low_water().is_some() || self.pending.has_base(),
             needs_snapshot: self.incidents.needs_snapshot.is_some(),
+            redirect: self.not_leading(),
             election_timeout: self.config.election_timeout,
             durable_generation: self.tickets.generation(),
             deciding: matches!(self.state, RoleState::Candidate { deciding: Some(_), .. }),

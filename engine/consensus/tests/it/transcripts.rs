@@ -3,6 +3,7 @@
 //!
 //! The world checks its invariants after every line as well.
 
+use crate::world::applicable;
 use crate::world::disk::{Stored, name};
 use crate::world::{ELECTION, Outcome, World, show};
 use core::time::Duration;
@@ -131,7 +132,7 @@ impl Script {
             ["wait", d] => self.world.wait(duration(d)?),
             ["tick", node] => {
                 let node = number(node)?;
-                let deadline = self.world.replica(node).deadline();
+                let deadline = self.world.replica(node).deadline_before(tidelog_types::Monotonic(u64::MAX));
                 self.world.now = self.world.now.max(deadline);
                 self.world.tick(node);
             }
@@ -399,7 +400,7 @@ impl Script {
             ["added", n] => same("its number", n, node.replica().member().added.index),
             ["damaged", n] => same("damaged", n, node.replica().log().damaged_entries()),
             ["suspect", n] => same("suspect", n, node.replica().log().suspect_entries()),
-            ["applicable", n] => same("applicable", n, node.replica().marks().applicable()),
+            ["applicable", n] => same("applicable", n, applicable(node.replica().marks())),
             ["malformed", n] => same("malformed", n, node.replica().status().malformed_messages),
             ["low-water", n] => same("low-water", n, node.replica().marks().low_water),
             ["offsets", range] => same(

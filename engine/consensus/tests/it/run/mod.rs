@@ -4,6 +4,7 @@
 mod copies;
 mod owner;
 
+use crate::world::applicable;
 use crate::world::disk::{Stored, name};
 use crate::world::{Body, ELECTION, Node, Outcome, Packet, World};
 use copies::{has_copy, hide_copies, is_known_elsewhere, keeps_copies, may_lose};
@@ -204,7 +205,7 @@ fn client_turn(world: &mut World, client: &mut Client, on: u64, totals: &mut Tot
 /// node lacks, because these runs could not bring that node back.
 fn shorten(world: &mut World, node: u64, random: &mut Random, totals: &mut Totals) {
     let (on_all, replica) = (world.on_all(), world.replica(node));
-    let covered = on_all.min(replica.marks().applicable());
+    let covered = on_all.min(applicable(replica.marks()));
     let low = replica.marks().low_water;
     let may = replica.log().snapshot().index.next().max(replica.status().log_start).min(covered.next());
     match random.below(3) {
@@ -275,7 +276,7 @@ fn is_changing(world: &World, node: u64) -> bool {
 /// Takes a snapshot of what may be applied, if that is more than the last one covers.
 fn take_snapshot(world: &mut World, id: u64) -> bool {
     let replica = world.replica(id);
-    let covered = replica.marks().applicable();
+    let covered = applicable(replica.marks());
     covered > replica.log().snapshot().index && !replica.status().marking && world.snapshot(id, covered)
 }
 

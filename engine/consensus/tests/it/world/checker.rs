@@ -1,5 +1,6 @@
 //! The invariants, checked from disks and packets; a replica is only asked for its role and its marks.
 
+use super::applicable;
 use super::disk::{Disk, Stored};
 use super::partition::Models;
 use super::{Body, Packet, Refusal};
@@ -305,7 +306,7 @@ impl Checker {
             low <= disk.low_water.max(disk.snapshot.index.next()),
             "invariant 10, {event}: node {id} low-water {low}"
         );
-        assert!(low.prev() <= marks.applicable(), "invariant 10, {event}: node {id} low-water {low}");
+        assert!(low.prev() <= applicable(marks), "invariant 10, {event}: node {id} low-water {low}");
         assert_eq!(marks.last.0, disk.log().len() as u64, "{event}: node {id} knows its log");
         let agree = disk.log().iter().zip(&disk.durable).take_while(|(a, b)| a == b).count() as u64;
         assert!(marks.durable.0 <= agree, "RULES 1, {event}: node {id} believes {} durable", marks.durable);
@@ -364,7 +365,7 @@ impl Checker {
         );
         let lost = disk.damaged().find(|i| *i >= low);
         assert!(
-            lost.is_none_or(|i| marks.applicable() < i),
+            lost.is_none_or(|i| applicable(marks) < i),
             "{event}: node {id} may apply {lost:?}, which is lost"
         );
         let seen = self.seen.get_mut(&id).unwrap();

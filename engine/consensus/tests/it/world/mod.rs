@@ -664,3 +664,8 @@ impl World {
         done
     }
 }
+
+/// The last index that may be applied: committed, durable on this node too, and nothing before it damaged.
+pub(crate) fn applicable(marks: tidelog_consensus::Marks) -> tidelog_types::Index {
+    marks.high_water.min(marks.durable).min(marks.whole)
+}

@@ -40,7 +40,9 @@ impl World {
     /// Ticks every node whose deadline has passed.
     pub fn tick_due(&mut self) {
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
-            if self.is_up(id) && self.replica(id).deadline() <= self.now {
+            if self.is_up(id)
+                && self.replica(id).deadline_before(tidelog_types::Monotonic(u64::MAX)) <= self.now
+            {
                 self.tick(id);
             }
         }
@@ -62,7 +64,9 @@ impl World {
                 }
             }
             for id in nodes {
-                if self.is_up(*id) && self.replica(*id).deadline() <= self.now {
+                if self.is_up(*id)
+                    && self.replica(*id).deadline_before(tidelog_types::Monotonic(u64::MAX)) <= self.now
+                {
                     self.tick(*id);
                 }
             }
