@@ -12,7 +12,7 @@ use crate::clock::{self, Moment};
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::payload::{Payloads, Stamp};
-use crate::seconds::{Fate, Seconds};
+use crate::seconds::{RecordOutcome, Seconds};
 use crate::unacknowledged::Errors;
 use crate::usage::{Meter, Usage};
 use bytes::Bytes;
@@ -191,7 +191,7 @@ impl Measurements {
 
     /// Records the fate and the latency of a record of the span that began at `start`.
     #[inline]
-    fn record(&mut self, fate: Fate, start: Moment, due: Moment, now: Moment) {
+    fn record(&mut self, fate: RecordOutcome, start: Moment, due: Moment, now: Moment) {
         if fate.has_latency() {
             self.latencies.record(now, now.nanos_since(due), 1);
         }
@@ -450,13 +450,18 @@ impl LoadDriver {
                 measured.acked += u64::from(ended_within);
                 measured.late += u64::from(counts && !ended_within);
                 if counts {
-                    measured.record(if ended_within { Fate::Acked } else { Fate::Late }, start, due, now);
+                    measured.record(
+                        if ended_within { RecordOutcome::Acked } else { RecordOutcome::Late },
+                        start,
+                        due,
+                        now,
+                    );
                 }
                 return false;
             }
-            Outcome::Busy => (Fate::Busy, &mut measured.errors.busy),
-            Outcome::Refused => (Fate::Refused, &mut measured.errors.refused),
-            Outcome::Unknown => (Fate::Unknown, &mut measured.errors.unknown),
+            Outcome::Busy => (RecordOutcome::Busy, &mut measured.errors.busy),
+            Outcome::Refused => (RecordOutcome::Refused, &mut measured.errors.refused),
+            Outcome::Unknown => (RecordOutcome::Unknown, &mut measured.errors.unknown),
         };
         if counts {
             *errors += 1;
@@ -479,7 +484,7 @@ impl LoadDriver {
             if due >= start {
                 measured.due += 1;
                 measured.errors.unsent += 1;
-                measured.record(Fate::Unsent, start, due, now);
+                measured.record(RecordOutcome::Unsent, start, due, now);
             }
         }
     }
@@ -493,7 +498,7 @@ impl LoadDriver {
                 if !open || (start..end).contains(&slot.due) {
                     measured.due += u64::from(open);
                     measured.errors.unanswered += 1;
-                    measured.record(Fate::Unanswered, start, slot.due, now);
+                    measured.record(RecordOutcome::Unanswered, start, slot.due, now);
                 }
             }
         }

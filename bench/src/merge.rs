@@ -176,7 +176,7 @@ fn check(runs: &[(String, Report)]) -> Result<Vec<&Generator>, BenchError> {
 mod tests {
     use super::*;
     use crate::random::Random;
-    use crate::seconds::{Fate, Seconds};
+    use crate::seconds::{RecordOutcome, Seconds};
 
     /// A run of two workers, and its samples: the second and the latency of each record.
     fn run(id: u64, seconds: u64, nanos_max: u64) -> ((String, Report), Vec<(u64, u64)>) {
@@ -186,11 +186,11 @@ mod tests {
             (0..300 * id).map(|_| (random.next() % seconds, 1000 + random.next() % nanos_max)),
         );
         for (at, (second, nanos)) in samples.iter().enumerate() {
-            workers[at % 2].record(*second, Fate::Acked, *nanos);
+            workers[at % 2].record(*second, RecordOutcome::Acked, *nanos);
         }
         let [mut all, other] = workers;
         all.merge(other);
-        all.record(0, Fate::Unknown, 1);
+        all.record(0, RecordOutcome::Unknown, 1);
         let generator =
             Generator { first_partition: id, seconds: all.finish(seconds), ..Generator::default() };
         let mut report = Report { generator: Some(generator), ..Report::default() };

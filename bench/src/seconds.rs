@@ -15,7 +15,7 @@ const OPEN_MAX: usize = 4;
 
 /// The outcome of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Fate {
+pub(crate) enum RecordOutcome {
     /// It was acknowledged in the measured time.
     Acked,
     /// It was acknowledged after the measured time.
@@ -29,9 +29,9 @@ pub(crate) enum Fate {
     Unsent,
 }
 
-impl Fate {
+impl RecordOutcome {
     pub(crate) fn has_latency(self) -> bool {
-        !matches!(self, Fate::Busy | Fate::Refused | Fate::Unknown)
+        !matches!(self, RecordOutcome::Busy | RecordOutcome::Refused | RecordOutcome::Unknown)
     }
 }
 
@@ -91,19 +91,19 @@ pub struct Seconds {
 
 impl Seconds {
     /// Counts a record that was due in this second of the run, and that took `nanos`.
-    pub(crate) fn record(&mut self, second: u64, fate: Fate, nanos: u64) {
+    pub(crate) fn record(&mut self, second: u64, fate: RecordOutcome, nanos: u64) {
         if self.open.len() >= OPEN_MAX && !self.open.contains_key(&second) {
             self.pack_oldest();
         }
         let (counts, latencies) = self.open.entry(second).or_insert_with(|| (Counts::default(), histogram()));
         *match fate {
-            Fate::Acked => &mut counts.records,
-            Fate::Late => &mut counts.late,
-            Fate::Busy => &mut counts.errors.busy,
-            Fate::Refused => &mut counts.errors.refused,
-            Fate::Unknown => &mut counts.errors.unknown,
-            Fate::Unanswered => &mut counts.errors.unanswered,
-            Fate::Unsent => &mut counts.errors.unsent,
+            RecordOutcome::Acked => &mut counts.records,
+            RecordOutcome::Late => &mut counts.late,
+            RecordOutcome::Busy => &mut counts.errors.busy,
+            RecordOutcome::Refused => &mut counts.errors.refused,
+            RecordOutcome::Unknown => &mut counts.errors.unknown,
+            RecordOutcome::Unanswered => &mut counts.errors.unanswered,
+            RecordOutcome::Unsent => &mut counts.errors.unsent,
         } += 1;
         if fate.has_latency() {
             latencies.saturating_record(nanos.max(1));

@@ -137,7 +137,7 @@ pub use tidelog_config::{self as config, Config};
 
 /// The life of an embedded node: its start, its state machines, its events and its end.
 pub mod embedded {
-    pub use crate::api::change::{Ended, Serves};
+    pub use crate::api::change::{Ended, WaitServing};
     pub use crate::api::engine::no_machines;
     pub use crate::mailbox::events::{Event, Events};
     pub use crate::mailbox::marks::{Leadership, Marks};

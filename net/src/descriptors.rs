@@ -21,7 +21,7 @@ const CLIENTS_MIN: u64 = 128;
 
 /// The descriptors that all shards of a node may need.
 #[derive(Clone, Copy)]
-struct Need {
+struct DescriptorNeed {
     shards: u64,
     clients: u64,
     unspoken: u64,
@@ -31,14 +31,14 @@ struct Need {
     others: u64,
 }
 
-impl Need {
-    fn of(config: &Config) -> Need {
+impl DescriptorNeed {
+    fn of(config: &Config) -> DescriptorNeed {
         let count = Options::from(config).shards_of_new();
         let limits =
             Limits { fresh_connections_max: config.limits.unspoken_connections, ..Limits::default() };
         let (limits, shards) = (limits.of_shard(count), u64::from(count));
         let segments = config.wal.budget.div_ceil(config.wal.segment_size.max(1)).min(SEGMENTS_MAX);
-        Need {
+        DescriptorNeed {
             shards,
             clients: config.limits.client_connections as u64 * shards,
             unspoken: limits.fresh_connections_max as u64 * shards,
@@ -59,7 +59,7 @@ impl Need {
 
 /// Returns the most descriptors that a node with this configuration keeps open.
 pub fn descriptors(config: &Config) -> u64 {
-    Need::of(config).total()
+    DescriptorNeed::of(config).total()
 }
 
 /// Checks that the configuration fits the process's limit. Returns the number of clients for each shard, which is lower
@@ -68,8 +68,8 @@ pub fn descriptors(config: &Config) -> u64 {
 /// # Errors
 /// If it does not fit. The error says what to change.
 pub(crate) fn check(config: &Config, limit: Limit) -> Result<usize, EngineError> {
-    let (need @ Need { shards, clients, unspoken, peers, log, others }, most) =
-        (Need::of(config), limit.now.max(limit.most));
+    let (need @ DescriptorNeed { shards, clients, unspoken, peers, log, others }, most) =
+        (DescriptorNeed::of(config), limit.now.max(limit.most));
     let total = need.total();
     let fitting = most.saturating_sub(total - clients) / shards;
     if total <= most {

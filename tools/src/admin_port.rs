@@ -12,7 +12,7 @@ mod secured;
 use crate::failure::Failure;
 use crate::logging;
 use http::Response;
-use probes::Pulse;
+use probes::ShardLiveness;
 use sd_notify::NotifyState;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -34,7 +34,7 @@ pub(crate) struct AdminPort {
     config: Config,
     /// Empty while the node is being opened.
     engine: OnceLock<Engine>,
-    pulse: Mutex<Pulse>,
+    pulse: Mutex<ShardLiveness>,
     started: Moment,
     audit: Mutex<Audit>,
     /// The last page of the logs, and the time until which it is served again.
@@ -69,7 +69,7 @@ impl AdminPort {
         })
     }
 
-    fn pulse(&self) -> std::sync::MutexGuard<'_, Pulse> {
+    fn pulse(&self) -> std::sync::MutexGuard<'_, ShardLiveness> {
         self.pulse.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

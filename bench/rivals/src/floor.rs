@@ -56,7 +56,7 @@ pub fn node(args: &Args) -> Result<()> {
     if args.get("inside")? {
         let (payloads, meter) = (Payloads::new(payload)?, Meter::start(args)?);
         let sent = repeat_n(Instant::now(), count).collect();
-        let mut writers = Inside { payloads, samples: meter.samples(), sent };
+        let mut writers = LocalWriters { payloads, samples: meter.samples(), sent };
         lead(args, &mut hub, ring, &mut writers)?;
         return meter.finish(vec![writers.samples]);
     }
@@ -112,13 +112,13 @@ impl Writers for Connected {
 }
 
 /// Writers in the leader's process. Each has its next record as soon as one is acknowledged.
-struct Inside {
+struct LocalWriters {
     payloads: Payloads,
     samples: Samples,
     sent: VecDeque<Instant>,
 }
 
-impl Writers for Inside {
+impl Writers for LocalWriters {
     fn len(&self) -> usize {
         self.sent.len()
     }

@@ -14,9 +14,9 @@ const GENERATION: Generation = Generation(1);
 const READ_BYTES: usize = 1 << 20;
 
 /// The counts need nothing of a replay.
-struct Ignored;
+struct DiscardedReplay;
 
-impl Replay for Ignored {
+impl Replay for DiscardedReplay {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn truncate(&mut self, _: PartitionId, _: Position) {}
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
@@ -47,7 +47,7 @@ impl Driver {
     pub(super) fn open(options: Options) -> Result<Driver, BenchError> {
         let open = |kind| open_back_end(kind, &IoOptions::default());
         let mut io = open(BackEnd::Uring).or_else(|_| open(BackEnd::Blocking))?;
-        let (wal, ..) = Wal::open(&mut *io, options.clone(), &mut Ignored).map_err(failed)?;
+        let (wal, ..) = Wal::open(&mut *io, options.clone(), &mut DiscardedReplay).map_err(failed)?;
         let (payload, answer) = Default::default();
         Ok(Driver { io, options, wal, ticket: 0, payload, answer, entries: 0, bytes: 0 })
     }
@@ -142,7 +142,7 @@ impl Driver {
         }
         self.wal.close(&mut *self.io);
         let (wal, report, _) =
-            Wal::open(&mut *self.io, self.options.clone(), &mut Ignored).map_err(failed)?;
+            Wal::open(&mut *self.io, self.options.clone(), &mut DiscardedReplay).map_err(failed)?;
         self.wal = wal;
         Ok(stats.checkpoint_bytes + report.bytes + self.options.segment_bytes)
     }

@@ -50,7 +50,7 @@ fn is_aligned(at: *const u8) -> bool {
 }
 
 /// The next step after a short read.
-pub(crate) enum ReadOn {
+pub(crate) enum AfterShortRead {
     /// The read reached the end of the file.
     Ended,
     /// Continue at this page-aligned offset of the buffer.
@@ -61,11 +61,11 @@ pub(crate) enum ReadOn {
 
 /// Decides how to continue a read at `offset` that has filled `filled` bytes of its buffer. The last attempt started at
 /// byte `began` of the buffer.
-pub(crate) fn read_on(offset: u64, began: usize, filled: usize, file_bytes: u64) -> ReadOn {
+pub(crate) fn read_on(offset: u64, began: usize, filled: usize, file_bytes: u64) -> AfterShortRead {
     if offset.saturating_add(filled as u64) >= file_bytes {
-        return ReadOn::Ended;
+        return AfterShortRead::Ended;
     }
     // Direct reads must start at a page boundary, so a partial page is read again.
     let from = filled / PAGE_BYTES * PAGE_BYTES;
-    if from > began { ReadOn::From(from) } else { ReadOn::Stuck }
+    if from > began { AfterShortRead::From(from) } else { AfterShortRead::Stuck }
 }

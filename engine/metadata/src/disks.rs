@@ -80,12 +80,12 @@ pub struct Disk {
     /// The moves that have ended.
     pub moved: MovedBytes,
     /// Whether the usage has passed `disk-high` lately.
-    pub crowding: Crowding,
+    pub crowding: DiskPressure,
 }
 
 /// The state of a disk after its usage has passed `disk-high`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Crowding {
+pub enum DiskPressure {
     /// It has not passed the mark, or has fallen to two thirds of it since.
     #[default]
     None,
@@ -100,16 +100,20 @@ impl Disk {
     pub(crate) fn judge(&mut self, high_percent: u8) {
         let is_above = |percent: u8| self.report.usage.used_percent > percent;
         self.crowding = match self.crowding {
-            _ if is_above(high_percent) => Crowding::Crowded,
-            Crowding::Crowded if is_above(DiskMark::Relieved.percent(high_percent)) => Crowding::Crowded,
-            Crowding::Crowded | Crowding::Relieved if is_above(high_percent / 3 * 2) => Crowding::Relieved,
-            _ => Crowding::None,
+            _ if is_above(high_percent) => DiskPressure::Crowded,
+            DiskPressure::Crowded if is_above(DiskMark::Relieved.percent(high_percent)) => {
+                DiskPressure::Crowded
+            }
+            DiskPressure::Crowded | DiskPressure::Relieved if is_above(high_percent / 3 * 2) => {
+                DiskPressure::Relieved
+            }
+            _ => DiskPressure::None,
         };
     }
 
     /// Whether replicas leave the disk.
     pub(crate) fn is_crowded(&self) -> bool {
-        self.crowding == Crowding::Crowded
+        self.crowding == DiskPressure::Crowded
     }
 }
 
@@ -135,14 +139,14 @@ impl DiskMark {
 
 /// The disks with the moves that are ordered, or planned.
 #[derive(Debug)]
-pub(crate) struct Room<'a> {
+pub(crate) struct DiskForecast<'a> {
     map: &'a PartitionMap,
     under_way: BTreeMap<NodeId, MovedBytes>,
 }
 
-impl<'a> Room<'a> {
-    pub(crate) fn of(map: &'a PartitionMap) -> Room<'a> {
-        let mut room = Room { map, under_way: BTreeMap::new() };
+impl<'a> DiskForecast<'a> {
+    pub(crate) fn of(map: &'a PartitionMap) -> DiskForecast<'a> {
+        let mut room = DiskForecast { map, under_way: BTreeMap::new() };
         for (partition, order) in map.orders() {
             let (come, go) = order.moved();
             room.note(&come, &go, map.held(partition).map_or(0, |held| held.bytes));
@@ -176,7 +180,7 @@ impl<'a> Room<'a> {
     /// before it has reported that.
     pub(crate) fn left(&self, node: NodeId, mark: DiskMark) -> Option<u64> {
         let (disk, moved) = self.unreported(node)?;
-        let is_spared = mark == DiskMark::Balance && disk.crowding == Crowding::Relieved;
+        let is_spared = mark == DiskMark::Balance && disk.crowding == DiskPressure::Relieved;
         let usage = Some(disk.report.usage).filter(|usage| !usage.is_full && !is_spared)?;
         let points = mark.percent(self.map.settings().disk_high_percent).checked_sub(usage.used_percent)?;
         usage.part(points).checked_sub(moved.gained)

@@ -4,7 +4,7 @@
 //! choose other partitions among equals. Nodes that fail or return meanwhile are not foreseen.
 
 use crate::command::{Command, Outcome};
-use crate::disks::{DiskMark, Room};
+use crate::disks::{DiskForecast, DiskMark};
 use crate::healing::ClusterSettings;
 use crate::map::{Members, PartitionMap};
 use crate::plan::{PlacementNode, plan};
@@ -77,7 +77,7 @@ impl Forecast {
     pub fn lacking_room(&self) -> Vec<(NodeId, u64)> {
         let map = PartitionMap::of(self);
         let (room, nodes) =
-            (Room::of(&map), || self.sites.keys().copied().filter(|it| map.takes_replicas(*it)));
+            (DiskForecast::of(&map), || self.sites.keys().copied().filter(|it| map.takes_replicas(*it)));
         let (hosts, mut confined) = (map.nodes().count_hosts(nodes()), BTreeMap::<NodeId, u64>::new());
         for (_, held) in map.all().filter(|(_, held)| held.members.voters.len() >= hosts) {
             for node in &held.members.voters {

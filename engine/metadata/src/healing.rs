@@ -75,7 +75,7 @@ pub enum Brake {
 
 /// A node's absences, and the times that run for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Standing {
+pub struct HealingState {
     /// The counter, from 0 to 15.
     pub absences: u8,
     /// Whether the counter has reached 15, and has not fallen to 0 since.
@@ -88,7 +88,7 @@ pub struct Standing {
     pub barred_ms: u64,
 }
 
-impl Standing {
+impl HealingState {
     /// Whether the node's replicas are to move to other nodes.
     pub(crate) fn is_given_up(&self) -> bool {
         self.absences >= ABSENCES_MAX
@@ -104,11 +104,11 @@ impl Standing {
 
     /// Forgets the absences, because an operator vouches for the node.
     pub(crate) fn pardon(&mut self) {
-        *self = Standing { maintenance_ms: self.maintenance_ms, ..Standing::default() };
+        *self = HealingState { maintenance_ms: self.maintenance_ms, ..HealingState::default() };
     }
 
     /// The standing after one more interval.
-    fn after(self, interval: Duration, is_absent: bool, brake: Option<Brake>) -> Standing {
+    fn after(self, interval: Duration, is_absent: bool, brake: Option<Brake>) -> HealingState {
         let [maintenance_ms, barred_ms] =
             [self.maintenance_ms, self.barred_ms].map(|ms| ms.saturating_sub(millis(interval)));
         let brake = (maintenance_ms > 0).then_some(Brake::Maintenance).or(brake);
@@ -116,7 +116,7 @@ impl Standing {
             true => (self.absences + 1).min(if brake.is_some() { BRAKED_MAX } else { ABSENCES_MAX }),
             false => self.absences.saturating_sub(1),
         };
-        Standing {
+        HealingState {
             absences,
             is_failed: absences == ABSENCES_MAX || self.is_failed && absences > 0,
             brake: brake.filter(|_| is_absent && absences == BRAKED_MAX),
@@ -131,7 +131,7 @@ pub(crate) fn millis(time: Duration) -> u64 {
 }
 
 /// Returns the standings that change by an interval in which these nodes were away.
-pub fn standings_after(map: &PartitionMap, absent: &[NodeId]) -> Vec<(NodeId, Standing)> {
+pub fn standings_after(map: &PartitionMap, absent: &[NodeId]) -> Vec<(NodeId, HealingState)> {
     let heals = map.settings().heal_after_ms > 0;
     let absent: BTreeSet<NodeId> =
         absent.iter().copied().filter(|node| heals && !map.is_gone(*node)).collect();

@@ -69,10 +69,10 @@ pub use catalog::{
     FirstCursors, Goal, LogInfo, LogRefusal, LogSpec, LogState, OrphanPartition, Properties, check_log_name,
 };
 pub use command::{Command, ITEMS_MAX, Outcome};
-pub use disks::{Crowding, Disk, DiskMark, DiskReport, DiskUsage, MovedBytes, is_resized};
+pub use disks::{Disk, DiskMark, DiskPressure, DiskReport, DiskUsage, MovedBytes, is_resized};
 pub use forecast::{Forecast, Relocation};
 pub use groups::{Assignment, TASKS_MAX, Task};
-pub use healing::{Brake, ClusterSettings, Standing, standings_after};
+pub use healing::{Brake, ClusterSettings, HealingState, standings_after};
 pub use history::Change;
 pub use ids::{PartitionIds, PartitionLifecycle};
 pub use key_hash::{KEY_HASH_VERSION, key_hash, partition_of, share_of};

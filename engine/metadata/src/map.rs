@@ -13,7 +13,7 @@ mod recovered;
 use crate::access::Access;
 use crate::catalog::{Catalog, Goal, LogInfo, LogState};
 use crate::command::{Command, Outcome};
-use crate::disks::{DiskMark, Room};
+use crate::disks::{DiskForecast, DiskMark};
 use crate::forecast::Forecast;
 use crate::healing::ClusterSettings;
 use crate::ids::{IdSource, PartitionIds, PartitionLifecycle};
@@ -644,8 +644,8 @@ impl PartitionMap {
         if self.nodes.is_full(to) && !held.members.has(to) {
             return refused(format!("the disk of node {to} is full: free space there first"));
         }
-        let lacks_room =
-            self.nodes.disk(to).is_some() && Room::of(self).left(to, DiskMark::High) < Some(held.bytes);
+        let lacks_room = self.nodes.disk(to).is_some()
+            && DiskForecast::of(self).left(to, DiskMark::High) < Some(held.bytes);
         if lacks_room && !held.members.has(to) {
             return refused(format!(
                 "partition {partition} would fill the disk of node {to} above {} %: free space there, or raise the mark with `tidelog cluster set --disk-high`",

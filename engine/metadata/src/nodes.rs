@@ -2,7 +2,7 @@
 
 use crate::command::Outcome;
 use crate::disks::Disk;
-use crate::healing::Standing;
+use crate::healing::HealingState;
 use crate::map::Members;
 use crate::register::Site;
 use serde::{Deserialize, Serialize};
@@ -24,7 +24,7 @@ pub struct NodeEntry {
     /// Whether it leaves even if partitions then have too few replicas.
     pub forced: bool,
     /// Its absences and its maintenance.
-    pub standing: Standing,
+    pub standing: HealingState,
     /// Its disk, once it has reported that.
     pub disk: Option<Disk>,
 }
@@ -51,7 +51,7 @@ impl NodeTable {
     }
 
     /// The absences and the maintenance of a node.
-    pub fn standing(&self, node: NodeId) -> Standing {
+    pub fn standing(&self, node: NodeId) -> HealingState {
         self.get(node).map(|entry| entry.standing).unwrap_or_default()
     }
 

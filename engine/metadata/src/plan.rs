@@ -29,7 +29,7 @@ use crate::disks::DiskMark;
 use crate::loads::{Loads, NodeShard};
 use crate::map::{Members, PartitionMap};
 use crate::order::{Order, Reason};
-use crate::places::{Places, Vacancy};
+use crate::places::{Places, UnplacedReplica};
 use crate::ring::HashRing;
 use crate::table::PartitionEntry;
 use serde::{Deserialize, Serialize};
@@ -102,8 +102,8 @@ pub fn plan(
 type Candidate<'a> = (PartitionId, &'a PartitionEntry);
 
 /// A vacancy for which a disk may be filled beyond the mark of balancing.
-fn needed(held: &PartitionEntry, from: Option<NodeId>) -> Vacancy<'_> {
-    Vacancy { held, from, mark: DiskMark::Refill }
+fn needed(held: &PartitionEntry, from: Option<NodeId>) -> UnplacedReplica<'_> {
+    UnplacedReplica { held, from, mark: DiskMark::Refill }
 }
 
 fn copy_bytes(held: &PartitionEntry) -> u64 {
@@ -251,7 +251,7 @@ impl<'a> Planner<'a> {
 
     /// Returns the best node for a vacancy: in the best zone, least loaded, and earliest on the ring. Returns `None` while
     /// all nodes of the best zones are busy, because a worse zone would put the majority at risk.
-    fn place_for(&self, partition: PartitionId, vacancy: Vacancy<'_>) -> Option<NodeId> {
+    fn place_for(&self, partition: PartitionId, vacancy: UnplacedReplica<'_>) -> Option<NodeId> {
         let (held, places) = (vacancy.held, &self.places);
         let able = Vec::from_iter(
             places.open.iter().copied().filter(|node| self.can_copy((partition, held), *node)),
@@ -509,7 +509,7 @@ impl<'a> Planner<'a> {
     fn improve(
         &mut self,
         partition: PartitionId,
-        (vacancy, reason): (Vacancy<'_>, Reason),
+        (vacancy, reason): (UnplacedReplica<'_>, Reason),
         gains: impl Fn(&Places<'_>, NodeId) -> bool,
     ) -> bool {
         let has_time = !self.is_full() && vacancy.from.is_some_and(|from| self.has_time(from));
@@ -534,7 +534,7 @@ impl<'a> Planner<'a> {
                 .any(|from| self.improve(partition, (needed(held, Some(from)), Reason::Hosts), |_, _| true))
                 || before > 0
                     && voters().any(|from| {
-                        let vacancy = Vacancy { held, from: Some(from), mark: DiskMark::Balance };
+                        let vacancy = UnplacedReplica { held, from: Some(from), mark: DiskMark::Balance };
                         self.improve(partition, (vacancy, Reason::Zones), |places, to| {
                             places.zone_pairs(vacancy, to) < before
                         })
@@ -604,7 +604,7 @@ impl<'a> Planner<'a> {
         self.loads.lighter_than(from).into_iter().filter(is_able).find_map(
             |shard @ NodeShard { node: to, .. }| {
                 let moves = |&(partition, held): &Candidate<'_>| {
-                    let vacancy = Vacancy { held, from: Some(from.node), mark: DiskMark::Balance };
+                    let vacancy = UnplacedReplica { held, from: Some(from.node), mark: DiskMark::Balance };
                     self.loads.shard(to, partition) == shard
                         && !self.changed.contains(&partition)
                         && self.can_copy((partition, held), to)

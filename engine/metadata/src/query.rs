@@ -5,7 +5,7 @@ use crate::catalog::LogInfo;
 use crate::command::ITEMS_MAX;
 use crate::disks::Disk;
 use crate::groups::Task;
-use crate::healing::{ClusterSettings, Standing};
+use crate::healing::{ClusterSettings, HealingState};
 use crate::history::{self, Change};
 use crate::ids::PartitionLifecycle;
 use crate::keys::{Keys, Value};
@@ -298,7 +298,7 @@ pub struct NodeView {
     /// Whether the node is leaving the cluster.
     pub leaves: bool,
     /// Its absences and its maintenance.
-    pub standing: Standing,
+    pub standing: HealingState,
     /// Its disk, once it has reported that.
     pub disk: Option<Disk>,
 }

@@ -4,7 +4,7 @@ use crate::disks::DiskMark;
 use crate::healing::Brake;
 use crate::map::PartitionMap;
 use crate::order::Reason;
-use crate::places::{Places, Vacancy};
+use crate::places::{Places, UnplacedReplica};
 use crate::plan::PlacementNode;
 use crate::table::PartitionEntry;
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ pub fn stalls(
         }
         let lost = now.all().find(|node| map.is_lost(now, *node) && !map.is_drained(*node));
         let leaver = now.voters.iter().copied().find(|node| map.is_drained(*node));
-        let vacancy = |from| Vacancy { held, from, mark: DiskMark::Refill };
+        let vacancy = |from| UnplacedReplica { held, from, mark: DiskMark::Refill };
         let has_place = |from| places.all(vacancy(from)).next().is_some();
         let lacks_machine = |from| {
             let mut able = places.open.iter().filter(|to| places.can_store(vacancy(from), **to)).peekable();
@@ -89,7 +89,7 @@ pub fn stalls(
     for node in places.open.iter().copied().filter(|node| places.room.must_shed(*node)) {
         let own = || map.all().filter(|(_, held)| held.members.voters.contains(&node) && held.bytes > 0);
         let can_leave = |(_, held): (PartitionId, &PartitionEntry)| {
-            let vacancy = Vacancy { held, from: Some(node), mark: DiskMark::Refill };
+            let vacancy = UnplacedReplica { held, from: Some(node), mark: DiskMark::Refill };
             !map.is_frozen() && places.all(vacancy).any(|to| places.keeps_spread(vacancy, to))
         };
         if let Some((first, _)) = own().next().filter(|_| !own().any(can_leave)) {

@@ -44,7 +44,7 @@ pub(crate) fn leader_known(replica: Arc<EmbeddedBackend>) -> Pending<NodeId> {
 /// The wait for the node to serve its log, from [`crate::Engine::wait_serving`]. It does not keep the engine
 /// open.
 #[must_use = "it waits when it is awaited, or by its wait()"]
-pub struct Serves<F> {
+pub struct WaitServing<F> {
     inbox: Inbox,
     waker: Arc<AtomicWaker>,
     told: F,
@@ -53,11 +53,11 @@ pub struct Serves<F> {
 }
 
 // No field is structurally pinned.
-impl<F> Unpin for Serves<F> {}
+impl<F> Unpin for WaitServing<F> {}
 
-impl<F: FnMut(&str)> Serves<F> {
-    pub(crate) fn new(inbox: Inbox, told: F) -> Serves<F> {
-        Serves { inbox, waker: Arc::default(), told, why: None }
+impl<F: FnMut(&str)> WaitServing<F> {
+    pub(crate) fn new(inbox: Inbox, told: F) -> WaitServing<F> {
+        WaitServing { inbox, waker: Arc::default(), told, why: None }
     }
 
     /// Blocks this thread until the node serves its log.
@@ -79,7 +79,7 @@ impl<F: FnMut(&str)> Serves<F> {
     /// # Panics
     /// As [`Self::wait`].
     pub fn wait_timeout(mut self, time_max: Duration) -> Result<(), tidelog_api::Error> {
-        assert_may_wait("Serves::wait");
+        assert_may_wait("WaitServing::wait");
         wait_on_this_thread(Some(time_max), |cx| Pin::new(&mut self).poll(cx)).unwrap_or_else(|| {
             let why = self.why.as_deref().unwrap_or("it is starting");
             let why = format!("this node has not served its log within {time_max:?}: {why}");
@@ -88,11 +88,11 @@ impl<F: FnMut(&str)> Serves<F> {
     }
 }
 
-impl<F: FnMut(&str)> Future for Serves<F> {
+impl<F: FnMut(&str)> Future for WaitServing<F> {
     type Output = Result<(), tidelog_api::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Serves { inbox, waker, told, why } = &mut *self;
+        let WaitServing { inbox, waker, told, why } = &mut *self;
         let life_cycle = inbox.life_cycle();
         // Register before checking, so that a change in between is not missed.
         life_cycle.wake_at_change(waker, cx);
@@ -158,7 +158,8 @@ mod tests {
         let life_cycle = Arc::<LifeCycle>::default();
         let (inbox, _commands) = inbox(1, io.waker(), Arc::clone(&life_cycle));
         let told = Mutex::new(Vec::new());
-        let serves = || Serves::new(inbox.clone(), |why: &str| told.lock().unwrap().push(why.to_owned()));
+        let serves =
+            || WaitServing::new(inbox.clone(), |why: &str| told.lock().unwrap().push(why.to_owned()));
         let mut waiting = serves();
         let mut poll = || Pin::new(&mut waiting).poll(&mut Context::from_waker(Waker::noop()));
         assert!(poll().is_pending());

@@ -10,7 +10,7 @@
 //! shard calls, ends the node with [`Error::Panicked`]; the requests in flight are then *unknown*.
 
 use crate::api::backend::{BackendState, Connect, EmbeddedBackend, Forwarder};
-use crate::api::change::{Ended, Serves};
+use crate::api::change::{Ended, WaitServing};
 use crate::api::local_replica::LocalReplica;
 use crate::api::opening::{Finish, Opening};
 use crate::config::Config;
@@ -258,8 +258,8 @@ impl Engine {
     /// # engine.close()?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn wait_serving<F: FnMut(&str)>(&self, told: F) -> Serves<F> {
-        Serves::new(self.owner.shared.inboxes.first().clone(), told)
+    pub fn wait_serving<F: FnMut(&str)>(&self, told: F) -> WaitServing<F> {
+        WaitServing::new(self.owner.shared.inboxes.first().clone(), told)
     }
 
     /// Stops the node and waits for its end. New work is refused, requests in flight are answered, and the WAL is

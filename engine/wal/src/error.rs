@@ -10,14 +10,14 @@ use tidelog_types::{Index, Lsn, PartitionId, Position, RecordError};
 #[error("the WAL takes no more now: {why:?}, room for {room} bytes")]
 pub struct Busy {
     /// The cause of the refusal.
-    pub why: BusyWhy,
+    pub why: WalBusyReason,
     /// Payload bytes that the growing batch still takes.
     pub room: usize,
 }
 
 /// The reason why the WAL refuses an append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum BusyWhy {
+pub enum WalBusyReason {
     /// The growing batch is full. Retry after the next flush. The caller must split records that do not even fit an
     /// empty batch (more than [`crate::Wal::message_bytes_max`], or of thousands of generations).
     Batch,
@@ -128,7 +128,7 @@ impl core::fmt::Display for Verdict {
 
 /// The defect of a bad batch.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum BadWhy {
+pub enum BatchDefect {
     /// Its header is not valid.
     #[error("batch header: {0}")]
     Header(FormatError),
@@ -189,7 +189,7 @@ pub struct Finding {
     /// Bytes up to the next good batch, or the length that the batch states.
     pub bytes: u64,
     /// The defect.
-    pub why: BadWhy,
+    pub why: BatchDefect,
     /// The batch's contents, if they are known.
     pub spans: Vec<Span>,
     /// The quarantine file that holds a copy of its bytes.
@@ -199,8 +199,8 @@ pub struct Finding {
 impl core::fmt::Display for Finding {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         let what = match self.why {
-            BadWhy::Missing => "file",
-            BadWhy::Plain(_) => "record",
+            BatchDefect::Missing => "file",
+            BatchDefect::Plain(_) => "record",
             _ => "batch",
         };
         write!(f, "{}: {} {what} at byte {}: {}", self.file.display(), self.verdict, self.offset, self.why)?;

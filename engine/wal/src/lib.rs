@@ -72,7 +72,7 @@
 //! *Damaged*: bytes that were durable and are not whole any more. *Suspect*: it cannot be told
 //! whether the bytes were ever durable. *Torn*: a write that never completed. *Invalid*: a batch that
 //! fails its checks and is not judged yet. Some public names are older and say *lost* or *bad* for
-//! damaged ([`LostEntries`], [`BadWhy`]).
+//! damaged ([`LostEntries`], [`BatchDefect`]).
 //!
 //! # Example
 //!
@@ -146,7 +146,7 @@ mod wal;
 mod worked;
 
 pub use commit_delay::CommitDelay;
-pub use error::{BadWhy, Busy, BusyWhy, Finding, OpenError, ReadError, Verdict, WalError};
+pub use error::{BatchDefect, Busy, Finding, OpenError, ReadError, Verdict, WalBusyReason, WalError};
 pub use event::{CloseOutcome, ReadId, RecordRun, Stats, Sweep, WalEvent};
 pub use index::seek::Seek;
 pub use options::{BATCH_BYTES_MIN, CHECKPOINT_SHARE, IN_FLIGHT_LIMIT, Options, SPARES_LIMIT};

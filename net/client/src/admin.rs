@@ -27,7 +27,7 @@ mod survey;
 mod tests;
 
 pub use members::{ChangeProgress, DrainProgress, Removal};
-pub use plan::{Consent, DamagedEntry, Orphan, PartitionPlan, Prospect, RecoveryPlan};
+pub use plan::{Consent, DamagedEntry, Orphan, PartitionPlan, RecoveryOutlook, RecoveryPlan};
 pub use recovery::{Recovery, RecoveryStep};
 pub use survey::Survey;
 

@@ -98,7 +98,7 @@ pub mod rights {
 pub mod placement {
     pub use crate::core::Routing;
     pub use tidelog_metadata::{
-        Brake, ClusterSettings, Disk, DiskReport, DiskUsage, Members, NodeProgress, NodeView, Order,
-        PartitionView, Reason, Site, Standing,
+        Brake, ClusterSettings, Disk, DiskReport, DiskUsage, HealingState, Members, NodeProgress, NodeView,
+        Order, PartitionView, Reason, Site,
     };
 }

@@ -67,7 +67,7 @@ impl SharedTurns {
     /// Sends the queued requests without a wait. It wakes no task, because the caller may hold any lock.
     fn try_send(&self) -> bool {
         let Some(state) = self.lock_for_caller().filter(|state| state.was_alone) else { return false };
-        let mut hold = Hold::new(self, state);
+        let mut hold = WorkerGuard::new(self, state);
         let TurnState { io, worker, .. } = &mut *hold.state;
         worker.turn(io, Wait::No);
         true
@@ -76,7 +76,7 @@ impl SharedTurns {
     /// Runs the client's thread. It ends with the client, or after a panic in a caller's turn.
     pub(crate) fn serve(&self) {
         while let Ok(state) = self.state.lock() {
-            let mut hold = Hold::new(self, state);
+            let mut hold = WorkerGuard::new(self, state);
             let TurnState { io, worker, standby_until, .. } = &mut *hold.state;
             io.take_events();
             worker.turn(io, Wait::No);
@@ -99,7 +99,7 @@ impl Turns for SharedTurns {
 
     fn run(&self, deadline: Option<Monotonic>, is_over: &AtomicBool) {
         let Some(state) = self.lock_for_caller() else { return };
-        let mut hold = Hold::new(self, state);
+        let mut hold = WorkerGuard::new(self, state);
         hold.mute();
         let TurnState { io, worker, .. } = &mut *hold.state;
         while worker.is_busy()
@@ -116,15 +116,15 @@ impl Turns for SharedTurns {
 }
 
 /// One thread's use of the worker. Its drop leaves the remaining work to the client's thread.
-struct Hold<'a> {
+struct WorkerGuard<'a> {
     turns: &'a SharedTurns,
     state: MutexGuard<'a, TurnState>,
     is_muted: bool,
 }
 
-impl<'a> Hold<'a> {
-    fn new(turns: &'a SharedTurns, state: MutexGuard<'a, TurnState>) -> Hold<'a> {
-        let mut hold = Hold { turns, state, is_muted: false };
+impl<'a> WorkerGuard<'a> {
+    fn new(turns: &'a SharedTurns, state: MutexGuard<'a, TurnState>) -> WorkerGuard<'a> {
+        let mut hold = WorkerGuard { turns, state, is_muted: false };
         let TurnState { io, worker, .. } = &mut *hold.state;
         io.enter();
         worker.send(io);
@@ -145,7 +145,7 @@ impl<'a> Hold<'a> {
     }
 }
 
-impl Drop for Hold<'_> {
+impl Drop for WorkerGuard<'_> {
     fn drop(&mut self) {
         let TurnState { io, worker, standby_until, was_alone } = &mut *self.state;
         if std::thread::panicking()

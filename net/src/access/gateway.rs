@@ -1,7 +1,7 @@
 //! The rights, accounts and audit of the clients of another protocol. Its gateway uses the node's own handles, which have all rights.
 
 use super::{AccessGate, Caller, CallerRights, Rank, not_yet, quoted};
-use crate::accounts::{AccountId, Accounts, Holdings, Pool};
+use crate::accounts::{AccountId, Accounts, Pool, PoolUsage};
 use crate::audit::Audit;
 use std::net::SocketAddr;
 use tidelog::internal::engine::CatalogView;
@@ -144,7 +144,7 @@ impl PortGate {
 
     /// Records that a part of a client's memory has changed from the first size to the second.
     pub fn hold(&mut self, client: &PortClient, pool: Pool, sizes: [usize; 2]) {
-        let [mut before, mut now] = [Holdings::default(); 2];
+        let [mut before, mut now] = [PoolUsage::default(); 2];
         [before[pool], now[pool]] = sizes;
         self.accounts.change(client.account, &before, &now);
     }

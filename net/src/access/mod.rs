@@ -8,7 +8,7 @@
 pub(crate) mod gateway;
 mod needs;
 
-use crate::accounts::{Rank, Terms};
+use crate::accounts::{AccountLimits, Rank};
 use crate::audit::{self, Audit};
 use core::time::Duration;
 use needs::{GrantSubject, Requirement};
@@ -180,10 +180,10 @@ impl AccessGate {
     }
 
     /// The terms of a caller's account.
-    pub(crate) fn terms(&self, caller: &Caller) -> Terms {
+    pub(crate) fn terms(&self, caller: &Caller) -> AccountLimits {
         let map = self.map.as_ref().filter(|_| !matches!(caller.standing, CallerRights::Trusted));
         let limit = |quota| map?.access().limit(caller.id, quota);
-        Terms {
+        AccountLimits {
             rank: caller.rank(),
             connections: limit(Quota::Connections),
             bytes_per_second: limit(Quota::BytesPerSecond),

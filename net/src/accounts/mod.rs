@@ -10,8 +10,8 @@
 mod pace;
 mod pools;
 
-pub(crate) use pools::Holdings;
 pub use pools::Pool;
+pub(crate) use pools::PoolUsage;
 
 use core::time::Duration;
 use pace::Pace;
@@ -54,7 +54,7 @@ pub(crate) enum Rank {
 
 /// The standing of a principal, as its rights and quotas give it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Terms {
+pub(crate) struct AccountLimits {
     pub(crate) rank: Rank,
     pub(crate) connections: Option<u64>,
     pub(crate) bytes_per_second: Option<u64>,
@@ -91,9 +91,9 @@ impl From<Limit> for Throttle {
 
 #[derive(Debug, Default)]
 struct Account {
-    terms: Terms,
+    terms: AccountLimits,
     connections: u64,
-    held: Holdings,
+    held: PoolUsage,
     pace: Pace,
     throttles: [u64; LIMITS.len()],
     kept_until: Monotonic,
@@ -141,7 +141,7 @@ impl Accounts {
     // --- connections -------------------------------------------------------------------------------------
 
     /// Counts a connection of the principal with this name.
-    pub(crate) fn connect(&mut self, name: Option<String>, terms: Terms) -> AccountId {
+    pub(crate) fn connect(&mut self, name: Option<String>, terms: AccountLimits) -> AccountId {
         let open = || AccountId(self.accounts.insert(Account::default()));
         let id = name.map_or(AccountId::OPEN, |name| *self.by_name.entry(name).or_insert_with(open));
         self.set_terms(id, terms);
@@ -153,7 +153,7 @@ impl Accounts {
         self.get_mut(id).connections -= 1;
     }
 
-    pub(crate) fn set_terms(&mut self, id: AccountId, terms: Terms) {
+    pub(crate) fn set_terms(&mut self, id: AccountId, terms: AccountLimits) {
         let account = self.get_mut(id);
         account.terms = terms;
         account.pace.set_rate(terms.bytes_per_second);
@@ -186,7 +186,7 @@ impl Accounts {
     pub(crate) fn forget_unused(&mut self) {
         let now = self.now;
         let is_used = |it: &Account| {
-            it.connections > 0 || it.held != Holdings::default() || it.pace.owes(now) || now < it.kept_until
+            it.connections > 0 || it.held != PoolUsage::default() || it.pace.owes(now) || now < it.kept_until
         };
         self.by_name.retain(|_, id| {
             self.accounts.get(id.0).is_some_and(is_used) || self.accounts.remove(id.0).is_none()
@@ -196,7 +196,7 @@ impl Accounts {
     // --- memory and places -------------------------------------------------------------------------------
 
     /// The holdings of all accounts.
-    pub(crate) fn total(&self) -> &Holdings {
+    pub(crate) fn total(&self) -> &PoolUsage {
         &self.pools.used
     }
 
@@ -208,7 +208,7 @@ impl Accounts {
 
     /// Records that a part of an account holds `now` instead of `before`.
     #[inline(always)]
-    pub(crate) fn change(&mut self, id: AccountId, before: &Holdings, now: &Holdings) {
+    pub(crate) fn change(&mut self, id: AccountId, before: &PoolUsage, now: &PoolUsage) {
         self.pools.used.change(before, now);
         if id != AccountId::OPEN {
             self.get_mut(id).held.change(before, now);
@@ -333,15 +333,15 @@ mod tests {
     use super::*;
 
     fn connect(accounts: &mut Accounts, name: &str, rank: Rank) -> AccountId {
-        accounts.connect(Some(name.into()), Terms { rank, ..Terms::default() })
+        accounts.connect(Some(name.into()), AccountLimits { rank, ..AccountLimits::default() })
     }
 
     /// Takes all that an account may of a pool, in steps, and returns the amount.
     fn fill(accounts: &mut Accounts, id: AccountId, pool: Pool, step: usize) -> usize {
-        let mut more = Holdings::default();
+        let mut more = PoolUsage::default();
         more[pool] = step;
         while accounts.check(id, pool, step).is_ok() {
-            accounts.change(id, &Holdings::default(), &more);
+            accounts.change(id, &PoolUsage::default(), &more);
         }
         accounts.get(id).held[pool]
     }

@@ -39,9 +39,9 @@ impl Pool {
 
 /// An amount of each pool. Bounds keep the sums small, so they need no checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Holdings([usize; 6]);
+pub(crate) struct PoolUsage([usize; 6]);
 
-impl Holdings {
+impl PoolUsage {
     /// The bytes that count against `limits.client_bytes`.
     #[inline]
     pub(crate) fn bytes(&self) -> usize {
@@ -50,12 +50,12 @@ impl Holdings {
 
     /// Replaces the part `before` by `now`.
     #[inline(always)]
-    pub(crate) fn change(&mut self, before: &Holdings, now: &Holdings) {
+    pub(crate) fn change(&mut self, before: &PoolUsage, now: &PoolUsage) {
         self.0 = core::array::from_fn(|at| self.0[at].wrapping_sub(before.0[at]).wrapping_add(now.0[at]));
     }
 }
 
-impl Index<Pool> for Holdings {
+impl Index<Pool> for PoolUsage {
     type Output = usize;
 
     #[inline]
@@ -64,7 +64,7 @@ impl Index<Pool> for Holdings {
     }
 }
 
-impl IndexMut<Pool> for Holdings {
+impl IndexMut<Pool> for PoolUsage {
     #[inline]
     fn index_mut(&mut self, pool: Pool) -> &mut usize {
         &mut self.0[pool as usize]
@@ -75,12 +75,12 @@ impl IndexMut<Pool> for Holdings {
 #[derive(Debug)]
 pub(super) struct Pools {
     bytes_max: usize,
-    pub(super) used: Holdings,
+    pub(super) used: PoolUsage,
 }
 
 impl Pools {
     pub(super) fn new(bytes_max: usize) -> Pools {
-        Pools { bytes_max, used: Holdings::default() }
+        Pools { bytes_max, used: PoolUsage::default() }
     }
 
     fn capacity(&self, pool: Pool) -> usize {
@@ -101,7 +101,7 @@ impl Pools {
 
     /// The free memory, of which a principal that holds `own` gets no more than the whole pool of requests.
     #[inline]
-    pub(super) fn room(&self, own: Option<&Holdings>) -> usize {
+    pub(super) fn room(&self, own: Option<&PoolUsage>) -> usize {
         let free = self.bytes_max.saturating_sub(self.used.bytes());
         own.map_or(free, |own| free.min(self.capacity(Pool::Requests).saturating_sub(own[Pool::Requests])))
     }
@@ -121,7 +121,7 @@ impl Pools {
     }
 
     /// Whether a principal that holds `own` may take `amount`.
-    pub(super) fn is_fair(&self, own: &Holdings, rank: Rank, pool: Pool, amount: usize) -> bool {
+    pub(super) fn is_fair(&self, own: &PoolUsage, rank: Rank, pool: Pool, amount: usize) -> bool {
         let (own, used, capacity) = (own[pool], self.used[pool], self.capacity(pool));
         let share = Share {
             own: (own + amount) as u64,
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn no_pool_takes_what_another_needs() {
         let most = |[uploads, answers, requests]: [usize; 3], pool| {
-            let pools = Pools { bytes_max: 1000, used: Holdings([uploads, answers, requests, 0, 0, 0]) };
+            let pools = Pools { bytes_max: 1000, used: PoolUsage([uploads, answers, requests, 0, 0, 0]) };
             (1..=5000).take_while(|bytes| pools.has_room(pool, *bytes)).count()
         };
         assert_eq!([Pool::Answers, Pool::Requests].map(|pool| most([0; 3], pool)), [5000; 2]);

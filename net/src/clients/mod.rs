@@ -11,7 +11,7 @@ mod pending;
 mod tally;
 
 use crate::access::{AccessGate, Caller};
-use crate::accounts::{AccountId, Accounts, Holdings, Limit, Pool, Throttle};
+use crate::accounts::{AccountId, Accounts, Limit, Pool, PoolUsage, Throttle};
 use crate::connections::{CLIENT_BUFFER, Connections, NetContext, Outgoing};
 use crate::options::Limits;
 use crate::wire::{
@@ -82,7 +82,7 @@ struct ClientState {
     /// Whether the client is in a line of [`Waiter::Read`].
     reads_wait: bool,
     /// The holdings that the account knows of.
-    charged: Holdings,
+    charged: PoolUsage,
     /// The client's key in `uploads`, from the first bytes of a large request to its admission.
     upload: Option<u64>,
 }
@@ -238,7 +238,7 @@ impl ClientServer {
             throttled: (Duration::ZERO, Monotonic(0)),
             next: None,
             reads_wait: false,
-            charged: Holdings::default(),
+            charged: PoolUsage::default(),
             upload: None,
         };
         self.clients.insert(key, client);
@@ -299,9 +299,9 @@ impl ClientServer {
     /// Forgets a client whose connection has ended, and tells the shard. Its account keeps the requests that the shard has.
     fn remove(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         let Some(mut client) = self.clients.remove(key) else { return };
-        let mut kept = Holdings::default();
+        let mut kept = PoolUsage::default();
         for (request, asked) in client.requests.pending.at_shard() {
-            kept.change(&Holdings::default(), &asked.held());
+            kept.change(&PoolUsage::default(), &asked.held());
             self.orphans.insert(ClientRef { connection: key.0, request }, (client.account, asked));
         }
         self.accounts.change(client.account, &client.charged, &kept);
@@ -624,7 +624,7 @@ impl ClientServer {
         let whole = ClientRef { request, ..of };
         let Some((account, asked)) = self.orphans.get_mut(&whole) else { return false };
         let (part, is_all) = asked.split(nth);
-        self.accounts.change(*account, &part.held(), &Holdings::default());
+        self.accounts.change(*account, &part.held(), &PoolUsage::default());
         if is_all {
             self.orphans.remove(&whole);
         }

@@ -4,7 +4,7 @@
 //! answer is not known in advance, so a read at the shard can be put back aside. It is then *repeated*, with memory for its
 //! largest answer. A read has no effect, so nobody can tell that from a late arrival.
 
-use crate::accounts::{Holdings, Pool};
+use crate::accounts::{Pool, PoolUsage};
 use crate::wire::ClientCall;
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
@@ -33,8 +33,8 @@ pub(super) struct PendingRequest {
 
 impl PendingRequest {
     #[inline(always)]
-    pub(super) fn held(&self) -> Holdings {
-        let mut held = Holdings::default();
+    pub(super) fn held(&self) -> PoolUsage {
+        let mut held = PoolUsage::default();
         held[if self.place == Place::Wait { Pool::Waits } else { Pool::Requests }] = self.bytes;
         held[Pool::Answers] = self.answer_bytes as usize;
         held[Pool::Calls] = usize::from(self.place == Place::Call);
@@ -90,7 +90,7 @@ pub(super) struct PendingRequests {
     /// Their number. Each append of a run counts.
     count: usize,
     /// The holdings of the whole connection. Its owner adds those of answers and buffers.
-    pub(super) held: Holdings,
+    pub(super) held: PoolUsage,
     reads: BTreeMap<SlabKey, KeptRead>,
     aside: VecDeque<SlabKey>,
     /// The reads that may wait, and so can be cancelled, by the client's numbers.
@@ -130,7 +130,7 @@ impl PendingRequests {
 
     #[inline(never)]
     fn insert_other(&mut self, key: SlabKey, asked: PendingRequest, request: &Request, answer_bytes: usize) {
-        self.held.change(&Holdings::default(), &asked.held());
+        self.held.change(&PoolUsage::default(), &asked.held());
         let Request::Read(read) = request else { return };
         let (is_aside, mut until) = (answer_bytes > 0, asked.arrived);
         if let Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. } = read
@@ -169,7 +169,7 @@ impl PendingRequests {
 
     #[inline(never)]
     fn remove_other(&mut self, key: SlabKey, taken: PendingRequest) {
-        self.held.change(&taken.held(), &Holdings::default());
+        self.held.change(&taken.held(), &PoolUsage::default());
         let Some(read) = self.reads.remove(&key) else { return };
         self.cancellable.remove(&taken.number);
         if read.is_aside {

@@ -177,7 +177,7 @@ impl CertificateVerifier {
             Ok(_) => return Ok(()),
             Err(why) => why,
         };
-        Err(Unfit(why).into())
+        Err(UnfitCertificate(why).into())
     }
 
     fn check_node(
@@ -222,20 +222,23 @@ impl CertificateVerifier {
 
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Unfit(String);
+struct UnfitCertificate(String);
 
-impl From<Unfit> for Error {
-    fn from(why: Unfit) -> Error {
+impl From<UnfitCertificate> for Error {
+    fn from(why: UnfitCertificate) -> Error {
         CertificateError::Other(OtherError(Arc::new(why))).into()
     }
 }
 
 /// Bounds the search for a path to a root, which tries every order of the certificates.
-fn check_length(rest: &[CertificateDer<'_>]) -> Result<(), Unfit> {
+fn check_length(rest: &[CertificateDer<'_>]) -> Result<(), UnfitCertificate> {
     if rest.len() <= INTERMEDIATES_MAX {
         return Ok(());
     }
-    Err(Unfit(format!("comes with {} further certificates, and may have {INTERMEDIATES_MAX}", rest.len())))
+    Err(UnfitCertificate(format!(
+        "comes with {} further certificates, and may have {INTERMEDIATES_MAX}",
+        rest.len()
+    )))
 }
 
 /// The methods that both kinds of verifier have.
@@ -436,7 +439,9 @@ fn fault(error: &Error) -> String {
         Error::InvalidCertificate(C::UnknownIssuer | C::BadSignature) => {
             "is not signed by a CA that this end trusts: check the file of the CA".into()
         }
-        Error::InvalidCertificate(C::Other(OtherError(why))) if why.is::<Unfit>() => why.to_string(),
+        Error::InvalidCertificate(C::Other(OtherError(why))) if why.is::<UnfitCertificate>() => {
+            why.to_string()
+        }
         Error::InvalidCertificate(other) => format!("is not valid: {other}"),
         other => format!("is not valid: {other}"),
     }

@@ -88,9 +88,19 @@ pub async fn create(
             let (nodes, sequence) = (Nodes::ask(client).await?, Sequence::read(store).await?);
             uploader.run.set(sequence.next());
             let (earlier, copies, lost, warnings) = Default::default();
-            match (Run { options, uploader, holds, nodes, sequence, earlier, copies, lost, warnings })
-                .run(starts)
-                .await
+            match (BackupAttempt {
+                options,
+                uploader,
+                holds,
+                nodes,
+                sequence,
+                earlier,
+                copies,
+                lost,
+                warnings,
+            })
+            .run(starts)
+            .await
             {
                 Ok(Some(outcome)) => return Ok(outcome),
                 Ok(None) => {}
@@ -110,7 +120,7 @@ pub async fn create(
 }
 
 /// One attempt at a backup.
-struct Run<'a> {
+struct BackupAttempt<'a> {
     options: &'a BackupOptions,
     uploader: &'a Uploader<'a>,
     holds: &'a Holds,
@@ -146,7 +156,7 @@ impl<'a> Copies<'a> {
     }
 }
 
-impl Run<'_> {
+impl BackupAttempt<'_> {
     /// Returns `None` if the run was overtaken. `starts` has the first start that any run has fixed for each directory.
     async fn run(mut self, starts: &mut BTreeMap<String, Offset>) -> Result<Option<BackupOutcome>> {
         let (began_ms, holds, mut source) =

@@ -47,14 +47,14 @@ pub trait Socket {
 }
 
 /// The reason why a connection ends.
-enum End {
+enum CloseReason {
     Closed,
     Refused(String),
 }
 
-impl From<String> for End {
-    fn from(why: String) -> End {
-        End::Refused(why)
+impl From<String> for CloseReason {
+    fn from(why: String) -> CloseReason {
+        CloseReason::Refused(why)
     }
 }
 
@@ -67,11 +67,11 @@ struct Channel<'a> {
 
 impl Channel<'_> {
     /// The first bytes say whether the client speaks TLS.
-    async fn handshake(&mut self, buffer: &mut BytesMut) -> Result<Option<ProvenIdentity>, End> {
+    async fn handshake(&mut self, buffer: &mut BytesMut) -> Result<Option<ProvenIdentity>, CloseReason> {
         let Some(credentials) = &self.gateway.tls else { return Ok(None) };
         self.fill(buffer, 2).await?;
         if !begins_handshake(buffer) {
-            let why = || End::Refused("the Kafka port needs TLS: set security.protocol=SSL".into());
+            let why = || CloseReason::Refused("the Kafka port needs TLS: set security.protocol=SSL".into());
             return self.gateway.accepts_plain.then_some(None).ok_or_else(why);
         }
         let (mut tls, mut raw) = (credentials.accepted(), buffer.split());
@@ -88,7 +88,7 @@ impl Channel<'_> {
     }
 
     /// Reads until the buffer has so many bytes.
-    async fn fill(&self, buffer: &mut BytesMut, bytes: usize) -> Result<(), End> {
+    async fn fill(&self, buffer: &mut BytesMut, bytes: usize) -> Result<(), CloseReason> {
         if buffer.capacity() < bytes {
             // A frame keeps all of its buffer, so the next frames get none that is much larger.
             let before = std::mem::replace(buffer, BytesMut::with_capacity(bytes + BUFFER_BYTES));
@@ -98,7 +98,7 @@ impl Channel<'_> {
         while buffer.len() < bytes {
             let into = if self.tls.is_some() { &mut raw } else { &mut *buffer };
             let Ok(1..) = std::future::poll_fn(|cx| self.socket.poll_read(cx, into)).await else {
-                return Err(End::Closed);
+                return Err(CloseReason::Closed);
             };
             if let Some(tls) = &self.tls {
                 tls.borrow_mut().decode(&raw, &mut |plain| buffer.extend_from_slice(plain))?;
@@ -108,30 +108,34 @@ impl Channel<'_> {
         Ok(())
     }
 
-    async fn send(&self, pieces: &[Bytes]) -> Result<(), End> {
+    async fn send(&self, pieces: &[Bytes]) -> Result<(), CloseReason> {
         let mut slices = Vec::from_iter(pieces.iter().filter(|it| !it.is_empty()).map(|it| IoSlice::new(it)));
         let mut rest = &mut slices[..];
         while !rest.is_empty() {
             let Ok(sent @ 1..) = std::future::poll_fn(|cx| self.socket.poll_write(cx, rest)).await else {
-                return Err(End::Closed);
+                return Err(CloseReason::Closed);
             };
             IoSlice::advance_slices(&mut rest, sent);
         }
         Ok(())
     }
 
-    async fn answer(&self, client: &Client<'_>, mut frame: Vec<Bytes>) -> Result<(), End> {
+    async fn answer(&self, client: &Client<'_>, mut frame: Vec<Bytes>) -> Result<(), CloseReason> {
         let (bytes, mut memory) = (frame.iter().map(Bytes::len).sum(), client.memory(Pool::Answers));
         memory.set(if bytes > BUFFER_BYTES { bytes } else { 0 });
         client.transfer(bytes)?;
         if let Some(tls) = &self.tls {
             frame = vec![tls.borrow_mut().encode(&frame).into()];
         }
-        self.gateway.within(FRAME_TIME, self.send(&frame)).await.ok_or(End::Closed)?
+        self.gateway.within(FRAME_TIME, self.send(&frame)).await.ok_or(CloseReason::Closed)?
     }
 
-    async fn receive<'c>(&self, client: &'c Client<'c>, buffer: &mut BytesMut) -> Result<Frame<'c>, End> {
-        self.gateway.within(IDLE_TIME, self.fill(buffer, 12)).await.ok_or(End::Closed)??;
+    async fn receive<'c>(
+        &self,
+        client: &'c Client<'c>,
+        buffer: &mut BytesMut,
+    ) -> Result<Frame<'c>, CloseReason> {
+        self.gateway.within(IDLE_TIME, self.fill(buffer, 12)).await.ok_or(CloseReason::Closed)??;
         let (length, key, version, number) =
             (buffer.get_u32() as usize, buffer.get_i16(), buffer.get_i16(), buffer.get_i32());
         let api = APIS
@@ -149,7 +153,7 @@ impl Channel<'_> {
         if length > BUFFER_BYTES {
             memory[0].grow(length).await;
         }
-        self.gateway.within(FRAME_TIME, self.fill(buffer, length)).await.ok_or(End::Closed)??;
+        self.gateway.within(FRAME_TIME, self.fill(buffer, length)).await.ok_or(CloseReason::Closed)??;
         client.transfer(length)?;
         let mut body = Decoder::new(buffer.split_to(length).freeze());
         if length > BUFFER_BYTES {
@@ -178,7 +182,7 @@ struct Frame<'a> {
 
 impl Frame<'_> {
     /// The elements are charged at once. The client's next request waits if they exceed its share.
-    fn decode<C: Call>(&mut self) -> Result<C, End> {
+    fn decode<C: Call>(&mut self) -> Result<C, CloseReason> {
         let request = self.body.body(self.api, self.version);
         self.client.spend(ELEMENT_WORK * (4 + self.body.elements.min(1 << 18) as u32));
         let request = request.ok_or_else(|| malformed(self.api))?;
@@ -187,7 +191,7 @@ impl Frame<'_> {
     }
 
     /// For a request that may wait for a whole rebalance. Its group takes over what it keeps of it.
-    fn decode_and_release<C: Call>(&mut self) -> Result<C, End> {
+    fn decode_and_release<C: Call>(&mut self) -> Result<C, CloseReason> {
         let request = self.decode();
         self.body = Decoder::new(Bytes::new());
         self.memory.iter_mut().for_each(|memory| memory.set(0));
@@ -201,7 +205,7 @@ impl Frame<'_> {
     }
 
     /// Carries out any request but Produce.
-    async fn answer(mut self, fetcher: &mut Fetcher) -> Result<Vec<Bytes>, End> {
+    async fn answer(mut self, fetcher: &mut Fetcher) -> Result<Vec<Bytes>, CloseReason> {
         let (client, version) = (self.client, self.version);
         macro_rules! call {
             ($handler:path $(, $more:expr)*) => {{
@@ -262,14 +266,14 @@ impl Frame<'_> {
 }
 
 /// The Produce requests that have begun.
-type Running<'a> = FuturesOrdered<LocalBoxFuture<'a, Result<Vec<Bytes>, End>>>;
+type Running<'a> = FuturesOrdered<LocalBoxFuture<'a, Result<Vec<Bytes>, CloseReason>>>;
 
 impl Gateway {
     /// Serves a connection until it ends.
     pub fn serve<'a>(&'a self, socket: &'a dyn Socket, remote: SocketAddr) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
             let ended = converse(Channel { gateway: self, socket, tls: None }, remote).await;
-            if let Err(End::Refused(why)) = ended {
+            if let Err(CloseReason::Refused(why)) = ended {
                 self.gate().refused(None, remote, &why);
             }
         })
@@ -285,13 +289,13 @@ fn begin_handshake(gateway: &Gateway) -> oneshot::Receiver<()> {
     displaced
 }
 
-async fn converse(mut channel: Channel<'_>, remote: SocketAddr) -> Result<(), End> {
+async fn converse(mut channel: Channel<'_>, remote: SocketAddr) -> Result<(), CloseReason> {
     let (gateway, buffer) = (channel.gateway, &mut BytesMut::new());
     let time = if gateway.accepts_plain { IDLE_TIME } else { HANDSHAKE_TIME };
     let proven =
         match select(pin!(gateway.within(time, channel.handshake(buffer))), begin_handshake(gateway)).await {
             Either::Left((Some(proven), _)) => proven?,
-            _ => return Err(End::Closed),
+            _ => return Err(CloseReason::Closed),
         };
     let client = &Client::enter(gateway, proven, remote)?;
     let (mut producer, mut fetcher, mut running) = (Producer::default(), Fetcher::default(), Running::new());
@@ -300,7 +304,7 @@ async fn converse(mut channel: Channel<'_>, remote: SocketAddr) -> Result<(), En
             let frame = channel.receive(client, buffer).await?;
             // Many connections may have been admitted together, and have finished their frames only now.
             client.await_admission().await;
-            Ok::<_, End>(frame)
+            Ok::<_, CloseReason>(frame)
         });
         let frame = loop {
             match select(running.next(), &mut receiving).await {
@@ -327,7 +331,7 @@ async fn converse(mut channel: Channel<'_>, remote: SocketAddr) -> Result<(), En
                     drop(frame);
                     Ok(Vec::new())
                 }
-                false => Err(End::Closed),
+                false => Err(CloseReason::Closed),
             })));
         } else {
             channel.answer(client, frame.answer(&mut fetcher).await?).await?;

@@ -71,7 +71,7 @@ impl FailedBatches {
 }
 
 /// The batches of one connection for one partition.
-struct Lane {
+struct PartitionLane {
     replica: LocalReplica,
     /// The session of the producer that has used it last.
     session: Cell<Option<(SessionKey, SessionId)>>,
@@ -82,7 +82,7 @@ struct Lane {
 /// The lanes of a connection.
 #[derive(Default)]
 pub(crate) struct Producer {
-    lanes: BTreeMap<PartitionId, Rc<Lane>>,
+    lanes: BTreeMap<PartitionId, Rc<PartitionLane>>,
 }
 
 impl Producer {
@@ -157,7 +157,7 @@ impl Producer {
         }
         let (place, claim) = (place_of(name, partition.index), claim_of(client, partition));
         let new = || {
-            Rc::new(Lane {
+            Rc::new(PartitionLane {
                 replica: gateway.handles.replica(id),
                 session: Cell::default(),
                 last: Cell::default(),
@@ -180,7 +180,7 @@ impl Producer {
 }
 
 struct QueuedBatch {
-    lane: Rc<Lane>,
+    lane: Rc<PartitionLane>,
     batch: Batch,
     place: u64,
     claim: Option<(SessionKey, u32)>,

@@ -46,9 +46,9 @@ enum SentRequest {
     /// A command to the consistent core.
     Core,
     /// A lease request to the consistent core.
-    Lease(leases::AskedLease),
+    Lease(leases::PendingLeaseRequest),
     /// A key operation on the consistent core.
-    Key(keys::AskedKey),
+    Key(keys::PendingKeyRequest),
 }
 
 pub(crate) struct Client {

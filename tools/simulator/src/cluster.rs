@@ -1,7 +1,7 @@
 //! The nodes: production code over production transports in a simulated world. They are started, driven and
 //! ended here.
 
-use crate::checkers::{Checkers, GivenUp, Verdict};
+use crate::checkers::{Checkers, RemovalPhase, Verdict};
 use crate::embedder::{Embedder, EmbedderCounters};
 use crate::foretold::OpeningPrediction;
 use crate::machine::{Journal, MachineStep};
@@ -175,12 +175,12 @@ impl Node {
 
     /// Takes the positions of the files that a shard released since the last call. Each says whether the WAL was
     /// opened meanwhile.
-    pub(crate) fn take_released(&mut self, shard: u32) -> Vec<(u64, GivenUp)> {
+    pub(crate) fn take_released(&mut self, shard: u32) -> Vec<(u64, RemovalPhase)> {
         let run_id = self.run_id_of(shard);
         let Some(process) = &mut self.process else { return Vec::new() };
         let before = self.looked_at.insert(shard, run_id);
         let running = process.at(shard).wal().is_some() && before == Some(run_id);
-        let by = if running { GivenUp::Running } else { GivenUp::Opening };
+        let by = if running { RemovalPhase::Running } else { RemovalPhase::Opening };
         process.io_of(shard).take_released().into_iter().map(|base| (base, by)).collect()
     }
 

@@ -21,7 +21,7 @@ mod files;
 
 use crate::checkers::{BatchLocation, Checkers, DiskChecker, EntryKey, StoredEntry};
 use crate::platter;
-use files::{DamagedFiles, Harm};
+use files::{DamagedFiles, FileDamage};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_sim::{Random, World};
 
@@ -124,7 +124,7 @@ impl FaultAtlas {
         self.headers.retain(|(shard, base)| header_is_bad(world, *shard, *base));
         let Some(disk) = checkers.disk(shard) else { return Vec::new() };
         if random.below(3) == 0 {
-            let harm = if random.coin() { Harm::Flip } else { Harm::Unreadable };
+            let harm = if random.coin() { FileDamage::Flip } else { FileDamage::Unreadable };
             if let Some(name) = self.strike_file(world, checkers, random, shard, harm) {
                 return vec![name];
             }
@@ -163,7 +163,7 @@ impl FaultAtlas {
     ) -> Option<&'static str> {
         self.forget(checkers);
         let segment = if random.coin() { self.remove_segment(world, checkers, random, shard) } else { None };
-        segment.or_else(|| self.strike_file(world, checkers, random, shard, Harm::Missing))
+        segment.or_else(|| self.strike_file(world, checkers, random, shard, FileDamage::Missing))
     }
 
     /// Removes a segment that no opening reads.
@@ -198,7 +198,7 @@ impl FaultAtlas {
         checkers: &Checkers,
         random: &mut Random,
         shard: ShardOf,
-        harm: Harm,
+        harm: FileDamage,
     ) -> Option<&'static str> {
         let sorted = Vec::from_iter(checkers.disk(shard)?.sorted.iter());
         let file = random.pick(&sorted).filter(|file| {

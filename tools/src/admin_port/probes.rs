@@ -15,9 +15,9 @@ pub(super) type Check = Result<(), String>;
 
 /// For each shard, the time of its last report and the beats since.
 #[derive(Default)]
-pub(super) struct Pulse(Vec<(u64, u32)>);
+pub(super) struct ShardLiveness(Vec<(u64, u32)>);
 
-impl Pulse {
+impl ShardLiveness {
     pub(super) fn beat(&mut self, reports: &[Arc<ShardReport>]) {
         self.0.resize(reports.len(), (0, 0));
         for ((seen, beats), report) in self.0.iter_mut().zip(reports) {
@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn one_shard_that_does_not_turn_fails_the_probe() {
-        let (mut pulse, at) = (Pulse::default(), |uptime_ms| Arc::new(filled!(ShardReport { uptime_ms })));
+        let (mut pulse, at) =
+            (ShardLiveness::default(), |uptime_ms| Arc::new(filled!(ShardReport { uptime_ms })));
         for beat in 0..=u64::from(BEATS_MAX) {
             assert_eq!(pulse.check(), Ok(()));
             pulse.beat(&[at(beat + 1), at(1)]);

@@ -88,7 +88,7 @@ pub(crate) struct ListArgs {
 }
 
 #[derive(clap::Args, Debug)]
-struct HowArgs {
+struct MoveOptionArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Show the planned changes, and change nothing
@@ -386,7 +386,7 @@ fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
 /// `expect`, so it stops if another party changes the members.
 fn reach(
     cluster: &MembersClient<'_>,
-    how: &HowArgs,
+    how: &MoveOptionArgs,
     partitions: &[u64],
     expect: u64,
     force: bool,

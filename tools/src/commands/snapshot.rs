@@ -80,7 +80,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     }
     let count = asked.len() as u64;
     request_statuses(&mut queue, &asked)?;
-    let mut progress = Progress::new(args.timeout);
+    let mut progress = ProgressLine::new(args.timeout);
     let mut done = Vec::new();
     let mut out = Printer::new();
     while asked.iter().any(|node| node.line.is_none()) {
@@ -108,7 +108,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     Ok(if all { Exit::Done } else { Exit::Failed })
 }
 
-/// Requests the status of the unfinished nodes, for the next line of [`Progress`]. The tags follow those of the
+/// Requests the status of the unfinished nodes, for the next line of [`ProgressLine`]. The tags follow those of the
 /// snapshot requests.
 fn request_statuses(queue: &mut RequestQueue<Reply>, asked: &[AskedNode]) -> Result<(), Failure> {
     for (tag, node) in (asked.len() as u64..).zip(asked).filter(|(_, node)| node.line.is_none()) {
@@ -159,7 +159,7 @@ impl AskedNode {
 }
 
 /// Reports progress on stderr: one updating line on a terminal, or a new line every few seconds elsewhere.
-struct Progress {
+struct ProgressLine {
     terminal: bool,
     begun: clock::Moment,
     told: clock::Moment,
@@ -167,11 +167,11 @@ struct Progress {
     timeout: Duration,
 }
 
-impl Progress {
-    fn new(timeout: Duration) -> Progress {
+impl ProgressLine {
+    fn new(timeout: Duration) -> ProgressLine {
         let (terminal, now) = (std::io::stderr().is_terminal(), clock::now());
         let step = if terminal { TOLD.0 } else { TOLD.1 };
-        Progress { terminal, begun: now, told: now, step, timeout }
+        ProgressLine { terminal, begun: now, told: now, step, timeout }
     }
 
     fn is_due(&self) -> bool {

@@ -25,9 +25,9 @@ pub(crate) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Default)]
 pub(crate) struct Ledger {
     /// The committed records, each with the result of its entry and the node that applied it first.
-    pub(crate) records: Vec<(Vec<u8>, Option<Vec<u8>>, Who)>,
+    pub(crate) records: Vec<(Vec<u8>, Option<Vec<u8>>, ReplicaName)>,
     /// The first description of the state after each number of records, and its node.
-    states: BTreeMap<u64, (String, Who)>,
+    states: BTreeMap<u64, (String, ReplicaName)>,
     pub(crate) nodes: BTreeMap<NodeId, MachineRecord>,
     /// The first violation.
     pub(crate) violation: Option<String>,
@@ -37,9 +37,9 @@ pub(crate) struct Ledger {
 
 /// A replica in messages.
 #[derive(Clone, Copy)]
-pub(crate) struct Who(NodeId);
+pub(crate) struct ReplicaName(NodeId);
 
-impl std::fmt::Display for Who {
+impl std::fmt::Display for ReplicaName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
             TWIN => f.write_str("a replica with batches of one entry"),
@@ -72,7 +72,7 @@ impl Ledger {
     /// Compares the state of `node` after `end` records with the reference. `how` says how it came about.
     fn reach(&mut self, node: NodeId, end: u64, state: String, (how, advice): (&str, &str)) {
         self.machine_record(node).end = Some(end);
-        let who = Who(node);
+        let who = ReplicaName(node);
         let (reference, first) = match self.states.entry(end) {
             Place::Vacant(place) => {
                 place.insert((state, who));
@@ -94,7 +94,7 @@ impl Ledger {
     }
 
     fn note_entry(&mut self, node: NodeId, entry: &Entry<'_>, result: Option<&[u8]>) {
-        let who = Who(node);
+        let who = ReplicaName(node);
         for (offset, record) in entry.offsets.into_iter().zip(entry.records()) {
             match self.records.get(offset.0 as usize) {
                 None => self.records.push((record.to_vec(), result.map(<[u8]>::to_vec), who)),
@@ -163,7 +163,7 @@ impl<S: Subject> WatchedMachine<S> {
 impl<S: Subject> StateMachine for WatchedMachine<S> {
     fn open(&mut self) -> Result<Stored> {
         let (node, opened) = (self.node, self.call("open", StateMachine::open));
-        let who = Who(node);
+        let who = ReplicaName(node);
         let end = if let Ok(Stored::At(at)) = opened { at.end.0 } else { 0 };
         let mut ledger = lock(&self.shared.ledger);
         let (flushed, after) =

@@ -27,7 +27,7 @@ impl WalAdmin for TidelogWal {
     fn garbage_collector(&self, path: &Path) -> Arc<dyn WalGc> {
         match self.check_path(path) {
             Ok(()) => Arc::new(self.clone()),
-            Err(refusal) => Arc::new(Refusing(refusal)),
+            Err(refusal) => Arc::new(RefusingCollector(refusal)),
         }
     }
 
@@ -79,10 +79,10 @@ impl WalAdmin for TidelogWal {
 }
 
 /// The collector for the path of another database.
-struct Refusing(WalError);
+struct RefusingCollector(WalError);
 
 #[async_trait]
-impl WalGc for Refusing {
+impl WalGc for RefusingCollector {
     async fn collect(&self, _: Vec<WalFileRange>, _: Duration, _: bool) -> Result<(), WalError> {
         Err(self.0.clone())
     }

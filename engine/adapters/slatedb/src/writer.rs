@@ -37,12 +37,12 @@ pub(crate) struct BatchWriter {
 }
 
 enum Work {
-    Await(Sent),
+    Await(SentBatch),
     Close(WalError),
 }
 
 /// A batch that is not known to be durable.
-struct Sent {
+struct SentBatch {
     /// The outcome of the last piece. No send succeeds behind one that has failed.
     outcome: Pending<Appended>,
     id: u64,
@@ -63,7 +63,7 @@ impl BatchWriter {
             buffered_wal_entries_count: 0,
         };
         let ((work, queue), (report, reported)) = (mpsc::unbounded_channel(), watch::channel(status.clone()));
-        let observer = Observer(Arc::new(Mutex::new(Observed { status, listeners: Vec::new() })));
+        let observer = Observer(Arc::new(Mutex::new(WriterStatus { status, listeners: Vec::new() })));
         tokio::spawn(Reporter { log: Arc::clone(&log), observer: observer.clone(), report }.run(queue));
         BatchWriter { writer, log, buffer_bytes, end, last_id: end, observer, work, reported }
     }
@@ -98,7 +98,7 @@ impl WalWriter for BatchWriter {
         }
         let (Some(outcome), Some(row)) = (last, rows.last()) else { return Ok(()) };
         let bytes = BATCH_BYTES + format::size(rows);
-        let sent = Sent { outcome, id: self.end, seq: row.seq, rows: rows.len(), bytes };
+        let sent = SentBatch { outcome, id: self.end, seq: row.seq, rows: rows.len(), bytes };
         self.last_id = sent.id;
         {
             let status = &mut self.observer.lock().status;
@@ -143,15 +143,15 @@ impl WalWriter for BatchWriter {
 
 /// The status of a writer, and its listeners.
 #[derive(Clone)]
-struct Observer(Arc<Mutex<Observed>>);
+struct Observer(Arc<Mutex<WriterStatus>>);
 
-struct Observed {
+struct WriterStatus {
     status: WalStatus,
     listeners: Vec<WalStatusListener>,
 }
 
 impl Observer {
-    fn lock(&self) -> MutexGuard<'_, Observed> {
+    fn lock(&self) -> MutexGuard<'_, WriterStatus> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -186,7 +186,7 @@ struct Reporter {
 impl Reporter {
     async fn run(self, mut queue: mpsc::UnboundedReceiver<Work>) {
         let reason = loop {
-            let Sent { outcome, id, seq, rows, bytes } = match queue.recv().await {
+            let SentBatch { outcome, id, seq, rows, bytes } = match queue.recv().await {
                 Some(Work::Await(sent)) => sent,
                 Some(Work::Close(reason)) => break reason,
                 None => break WalError::Closed,

@@ -71,12 +71,12 @@ impl ElectionTimer {
     /// Lengthens an expired wait by one time-out, so that other replicas campaign first. Returns false if the wait was
     /// long enough already.
     pub(super) fn defer_campaign(&mut self, now: Monotonic, timeout: Duration) -> bool {
-        let needs_removed_entries = self.wait < timeout * 2;
-        if needs_removed_entries {
+        let is_short = self.wait < timeout * 2;
+        if is_short {
             self.wait += timeout;
             self.deadline = now.after(timeout);
         }
-        needs_removed_entries
+        is_short
     }
 
     /// Expires `within` the given time, and shortens the next waits, because the leader's process has ended. Each of

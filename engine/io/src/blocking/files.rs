@@ -1,7 +1,7 @@
 //! File operations with blocking calls.
 
 use super::BlockingIo;
-use crate::alignment::{ReadOn, check_read, read_on};
+use crate::alignment::{AfterShortRead, check_read, read_on};
 use crate::shared_file::{self, fdatasync};
 use crate::sys::{self, c_path, check, file_error, misuse, uninterrupted};
 use crate::{AlignedBuf, FileId, IoError, Op, OpenMode, Output};
@@ -118,9 +118,9 @@ impl BlockingIo {
             filled += got;
             if filled < buffer.len() {
                 match read_on(offset, began, filled, sys::file_bytes(fd).map_err(refuse)?) {
-                    ReadOn::Ended => break,
-                    ReadOn::From(from) => filled = from,
-                    ReadOn::Stuck => return Err(refuse(libc::EIO)),
+                    AfterShortRead::Ended => break,
+                    AfterShortRead::From(from) => filled = from,
+                    AfterShortRead::Stuck => return Err(refuse(libc::EIO)),
                 }
             }
         }

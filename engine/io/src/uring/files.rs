@@ -3,7 +3,7 @@
 use super::ring::RingFd;
 use super::slots::SubmittedOp;
 use super::{Ring, UringIo};
-use crate::alignment::{ReadOn, check_read, check_write, read_on};
+use crate::alignment::{AfterShortRead, check_read, check_write, read_on};
 use crate::sys::{self, c_path, file_error, misuse, piece_of, write_error};
 use crate::table::place;
 use crate::{FileId, IoError, IoOptions, IoTag, Op, Output, SyncMode};
@@ -264,12 +264,12 @@ impl UringIo {
                         self.files.get(*file).expect("a file is not closed while an operation uses it");
                     match sys::file_bytes(file.fd.as_raw_fd()) {
                         Ok(bytes) => match read_on(*offset, began, *filled, bytes) {
-                            ReadOn::Ended => {}
-                            ReadOn::From(from) => {
+                            AfterShortRead::Ended => {}
+                            AfterShortRead::From(from) => {
                                 *filled = from;
                                 return self.issue_file(at);
                             }
-                            ReadOn::Stuck => {
+                            AfterShortRead::Stuck => {
                                 return self.complete_file(at, -libc::EIO);
                             }
                         },

@@ -14,7 +14,7 @@ use std::path::Path;
 use tidelog_io::{Io, IoErrorKind};
 use tidelog_types::{Index, Position};
 use tidelog_wal::OpenError;
-use tidelog_wal::inspect::{self, FoundEntry, Remains};
+use tidelog_wal::inspect::{self, FoundEntry, SurvivingEntries};
 
 /// Entries are read in steps of about this many bytes.
 const STEP_BYTES: usize = 1 << 20;
@@ -22,7 +22,7 @@ const STEP_BYTES: usize = 1 << 20;
 pub(super) struct DamagedLog {
     pub(super) segment_bytes: u64,
     pub(super) report: Report,
-    remains: Remains,
+    remains: SurvivingEntries,
     state: CommittedState,
     generations: Generations,
 }
@@ -43,7 +43,7 @@ impl DamagedLog {
         // An opening raises the epoch before it takes a write.
         let last_close = closing.as_ref().filter(|it| it.epoch == identity.epoch && !is_guessed);
         let end = end.or(last_close.map(|it| it.state.record));
-        let remains = Remains::find(io, &settings).map_err(Error::of_opening)?;
+        let remains = SurvivingEntries::find(io, &settings).map_err(Error::of_opening)?;
         let (state, generations) = newest_table(&remains, closing)?;
         let report = Report { refusal: refusal.map(Error::into_reason), ..Report::default() };
         let mut log =
@@ -142,7 +142,7 @@ impl DamagedLog {
 
 /// The state of the checkpoint or of the last close, whichever is newer.
 fn newest_table(
-    remains: &Remains,
+    remains: &SurvivingEntries,
     closing: Option<ClosingState>,
 ) -> Result<(CommittedState, Generations), Error> {
     let state = CommittedState::load(remains.checkpoint.get(&JOURNAL).map(|(saved, _)| saved.as_slice()))?;

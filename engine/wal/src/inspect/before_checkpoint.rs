@@ -5,7 +5,7 @@
 //! entries that the scan does not find are damaged. So an entry counts as present exactly if a reader would find it,
 //! and an invalid batch without live entries is no damage.
 
-use crate::error::{BadWhy, Finding, OpenError, Verdict};
+use crate::error::{BatchDefect, Finding, OpenError, Verdict};
 use crate::format::Span;
 use crate::index::partition::PartitionLog;
 use crate::index::span::EntryLocation;
@@ -72,7 +72,7 @@ pub(crate) fn judge(
     let mut by_segment: BTreeMap<Lsn, Vec<Finding>> = BTreeMap::new();
     let mut findings = Vec::new();
     let (short, new): (Vec<_>, Vec<_>) =
-        new.into_iter().partition(|f| matches!(f.why, BadWhy::Short { .. } | BadWhy::Missing));
+        new.into_iter().partition(|f| matches!(f.why, BatchDefect::Short { .. } | BatchDefect::Missing));
     for mut finding in old.into_iter().chain(short) {
         match state.files.holding(finding.lsn) {
             Some((base, _)) => by_segment.entry(base).or_default().push(finding),

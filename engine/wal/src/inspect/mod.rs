@@ -9,12 +9,12 @@
 //! damaged is read again before it is reported.
 
 mod before_checkpoint;
-mod remains;
 mod sorted;
+mod surviving;
 
-pub use remains::{FoundEntry, Remains, newest_header, replay};
+pub use surviving::{FoundEntry, SurvivingEntries, newest_header, replay};
 
-use crate::error::{BadWhy, Finding, OpenError, Verdict};
+use crate::error::{BatchDefect, Finding, OpenError, Verdict};
 use crate::format::{BatchHeader, Footer, FormatError, SegmentHeader, Span};
 use crate::inspect::before_checkpoint::OldDamage;
 use crate::options::Options;
@@ -357,7 +357,7 @@ impl InspectWalk<'_> {
                             lsn,
                             epoch: part.epoch,
                             bytes: 0,
-                            why: BadWhy::Length,
+                            why: BatchDefect::Length,
                             spans: Vec::new(),
                             quarantined: None,
                         });
@@ -411,7 +411,7 @@ impl InspectWalk<'_> {
                     lsn: scanner.lsn.min(Lsn(source.header.end().0 - 1)),
                     epoch: part.epoch,
                     bytes: source.header.end().0.saturating_sub(scanner.lsn.0),
-                    why: BadWhy::Header(FormatError::Magic),
+                    why: BatchDefect::Header(FormatError::Magic),
                     spans: Vec::new(),
                     quarantined: None,
                 });
@@ -465,8 +465,10 @@ impl InspectWalk<'_> {
             let promised =
                 |span: &Span| span.kind == RecordKind::HardState && state.adopted.contains(&span.partition);
             let open = finding.spans.iter().any(|span| promised(span) || damaged.is_in(span));
-            let old_damage = matches!(finding.why, BadWhy::Short { .. } | BadWhy::Missing | BadWhy::Plain(_))
-                || self.report.checkpoint > Some(finding.lsn);
+            let old_damage = matches!(
+                finding.why,
+                BatchDefect::Short { .. } | BatchDefect::Missing | BatchDefect::Plain(_)
+            ) || self.report.checkpoint > Some(finding.lsn);
             if finding.verdict == Verdict::Damaged && !old_damage && !open {
                 finding.verdict = Verdict::Superseded;
             }

@@ -4,7 +4,7 @@
 //! finding, which `before_checkpoint` judges.
 
 use super::{Item, Report};
-use crate::error::{BadWhy, Finding, OpenError, Verdict};
+use crate::error::{BatchDefect, Finding, OpenError, Verdict};
 use crate::format::visit_summary;
 use crate::index::span::LookupSpan;
 use crate::index::summary_cache::SegmentSpans;
@@ -154,7 +154,7 @@ pub(super) fn visit_all(
                 lsn,
                 epoch: known.epoch,
                 bytes: 0,
-                why: BadWhy::Plain(why),
+                why: BatchDefect::Plain(why),
                 spans: Vec::new(),
                 quarantined: None,
             };

@@ -8,7 +8,7 @@
 //!   so it awaits two further checkpoints like any source. While a listed file is lost, it stays: it may have the only
 //!   copies.
 
-use crate::error::{BadWhy, Finding, OpenError, Verdict};
+use crate::error::{BatchDefect, Finding, OpenError, Verdict};
 use crate::recovery::open::WalOpener;
 use crate::scan::directory::WalDirectory;
 use crate::scan::disk::BlockingDisk;
@@ -42,9 +42,9 @@ impl WalOpener<'_, '_> {
                 }
                 (false, _) => {
                     files.note_damage(base, Health::Missing);
-                    (0, BadWhy::Missing)
+                    (0, BatchDefect::Missing)
                 }
-                (true, 1..) if !is_sorted(base) => (length_of(disk, &file)?, BadWhy::Short { expected }),
+                (true, 1..) if !is_sorted(base) => (length_of(disk, &file)?, BatchDefect::Short { expected }),
                 (true, _) => continue,
             };
             if bytes >= expected {
@@ -79,7 +79,7 @@ impl WalOpener<'_, '_> {
         end: Lsn,
         files: &mut SegmentTable,
     ) -> Result<Vec<PathBuf>, OpenError> {
-        let is_complete = !self.report.findings.iter().any(|finding| finding.why == BadWhy::Missing);
+        let is_complete = !self.report.findings.iter().any(|finding| finding.why == BatchDefect::Missing);
         for &base in &directory.sorted {
             if files.get(base).is_some() {
                 continue;

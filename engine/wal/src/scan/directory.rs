@@ -3,7 +3,7 @@
 //!
 //! Opening and inspecting both begin here. Nothing is changed.
 
-use crate::error::{BadWhy, Finding, OpenError, Verdict};
+use crate::error::{BatchDefect, Finding, OpenError, Verdict};
 use crate::format::{FLAG_DONE, FLAG_OPEN, SegmentHeader};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::epochs::{ChainError, EpochChain, ScanStart, chain};
@@ -91,7 +91,7 @@ pub(crate) fn sources_for_inspection(
                     lsn: name.base,
                     epoch: 0,
                     bytes: 2 * PAGE_BYTES as u64,
-                    why: BadWhy::Header(error),
+                    why: BatchDefect::Header(error),
                     spans: Vec::new(),
                     quarantined: None,
                 });

@@ -5,7 +5,7 @@
 //! use the scanner, which never writes.
 
 use crate::batch::frozen::BatchLink;
-use crate::error::{BadWhy, OpenError};
+use crate::error::{BatchDefect, OpenError};
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, FOOTER_MAGIC, Footer, FormatError, SegmentHeader};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::epochs::EpochPart;
@@ -49,7 +49,7 @@ pub(crate) enum ScanEvent {
 #[derive(Clone, Debug)]
 pub(crate) struct RejectedBatch {
     pub(crate) lsn: Lsn,
-    pub(crate) why: BadWhy,
+    pub(crate) why: BatchDefect,
     /// Its header, if that is valid and belongs at this position.
     pub(crate) header: Option<BatchHeader>,
 }
@@ -194,14 +194,14 @@ impl<'a> Scanner<'a> {
         disk: &mut BlockingDisk<'_>,
         at: usize,
         lsn: Lsn,
-    ) -> Result<Result<BatchHeader, BadWhy>, OpenError> {
-        let Some(source) = self.source(at) else { return Ok(Err(BadWhy::Length)) };
+    ) -> Result<Result<BatchHeader, BatchDefect>, OpenError> {
+        let Some(source) = self.source(at) else { return Ok(Err(BatchDefect::Length)) };
         let offset = source.offset(lsn);
         let window = self.window(disk, at)?;
         let page = window.view(disk, offset, PAGE_BYTES)?;
         let decoded = BatchHeader::decode(page);
         if window.unreadable(offset, PAGE) {
-            return Ok(Err(BadWhy::Unreadable));
+            return Ok(Err(BatchDefect::Unreadable));
         }
         Ok(match decoded {
             Ok(header) => belongs(&header, &source.header, lsn).map(|()| header),
@@ -212,7 +212,7 @@ impl<'a> Scanner<'a> {
                     what: format!("batch version {version}"),
                 });
             }
-            Err(e) => Err(BadWhy::Header(e)),
+            Err(e) => Err(BatchDefect::Header(e)),
         })
     }
 
@@ -233,7 +233,7 @@ impl<'a> Scanner<'a> {
             }
             let Some(source) = self.here() else { return Ok(ScanEvent::End) };
             let full = self.lsn.0 + PAGE > source.header.end().0;
-            let found = if full { Err(BadWhy::Length) } else { self.header(disk, self.at, self.lsn)? };
+            let found = if full { Err(BatchDefect::Length) } else { self.header(disk, self.at, self.lsn)? };
             let why = match found {
                 Ok(header) => {
                     if !self.follows(&header) {
@@ -256,7 +256,7 @@ impl<'a> Scanner<'a> {
             let there = rolled
                 || full
                 || (follower.is_err()
-                    && why != BadWhy::Unreadable
+                    && why != BatchDefect::Unreadable
                     && self.is_vacant(disk, self.at, self.lsn)?
                     && self.continued_at(disk, self.at + 1, start)?);
             if !there {
@@ -267,7 +267,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    fn invalid(&self, why: BadWhy, header: Option<BatchHeader>) -> ScanEvent {
+    fn invalid(&self, why: BatchDefect, header: Option<BatchHeader>) -> ScanEvent {
         ScanEvent::Invalid(RejectedBatch { lsn: self.lsn, why, header })
     }
 
@@ -361,14 +361,14 @@ impl<'a> Scanner<'a> {
     fn body(&mut self, disk: &mut BlockingDisk<'_>, header: BatchHeader) -> Result<ScanEvent, OpenError> {
         let Some(source) = self.here() else { return Ok(ScanEvent::End) };
         if header.end() > source.header.end() {
-            return Ok(self.invalid(BadWhy::Length, Some(header)));
+            return Ok(self.invalid(BatchDefect::Length, Some(header)));
         }
         let (offset, len) = (source.offset(header.lsn), u64::from(header.total_len));
         let at = self.at;
         let window = self.window(disk, at)?;
         let checked = check_records(window.view(disk, offset, header.total_len as usize)?, &header);
         if window.unreadable(offset, len) && checked.is_err() {
-            return Ok(self.invalid(BadWhy::Unreadable, Some(header)));
+            return Ok(self.invalid(BatchDefect::Unreadable, Some(header)));
         }
         match checked {
             Ok(()) => {
@@ -376,13 +376,14 @@ impl<'a> Scanner<'a> {
                 self.link = Some(BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
                 Ok(ScanEvent::Good(header))
             }
-            Err(BadWhy::Record { offset: within, error: RecordError::Version(_) | RecordError::Kind(_) }) => {
-                Err(OpenError::Newer {
-                    file: source.path.clone(),
-                    offset: offset + u64::from(within),
-                    what: "record of an unknown kind or version".into(),
-                })
-            }
+            Err(BatchDefect::Record {
+                offset: within,
+                error: RecordError::Version(_) | RecordError::Kind(_),
+            }) => Err(OpenError::Newer {
+                file: source.path.clone(),
+                offset: offset + u64::from(within),
+                what: "record of an unknown kind or version".into(),
+            }),
             Err(why) => Ok(self.invalid(why, Some(header))),
         }
     }
@@ -433,7 +434,7 @@ pub(crate) fn footer_of(bytes: &[u8], header: &BatchHeader) -> Option<Footer> {
 }
 
 /// Whether a valid header is that of a batch of this segment at `lsn`.
-pub(crate) fn belongs(header: &BatchHeader, segment: &SegmentHeader, lsn: Lsn) -> Result<(), BadWhy> {
+pub(crate) fn belongs(header: &BatchHeader, segment: &SegmentHeader, lsn: Lsn) -> Result<(), BatchDefect> {
     let pairs = [
         ("store", header.store.0, segment.store.0),
         ("segment", header.segment_seq, segment.segment_seq),
@@ -442,24 +443,24 @@ pub(crate) fn belongs(header: &BatchHeader, segment: &SegmentHeader, lsn: Lsn) -
     ];
     for (field, found, expected) in pairs {
         if found != expected {
-            return Err(BadWhy::Misplaced { field, found, expected });
+            return Err(BatchDefect::Misplaced { field, found, expected });
         }
     }
     Ok(())
 }
 
 /// Verifies the records of a batch against its header.
-pub(crate) fn check_records(bytes: &[u8], header: &BatchHeader) -> Result<(), BadWhy> {
-    let records = bytes.get(..header.footer_offset as usize).ok_or(BadWhy::Length)?;
+pub(crate) fn check_records(bytes: &[u8], header: &BatchHeader) -> Result<(), BatchDefect> {
+    let records = bytes.get(..header.footer_offset as usize).ok_or(BatchDefect::Length)?;
     let (mut at, mut crc) = (BATCH_HEADER_BYTES, 0);
     for _ in 0..header.record_count {
         let rest = records.get(at..).unwrap_or_default();
-        let invalid = |error| BadWhy::Record { offset: at as u32, error }; // below a batch's length
+        let invalid = |error| BatchDefect::Record { offset: at as u32, error }; // below a batch's length
         let (record, _) = RecordHeader::decode_record(rest).map_err(invalid)?;
         crc = crc32c::crc32c_append(crc, rest.get(..HEADER_BYTES).unwrap_or_default());
         at += record.record_bytes();
     }
-    if crc == header.records_crc { Ok(()) } else { Err(BadWhy::Records) }
+    if crc == header.records_crc { Ok(()) } else { Err(BatchDefect::Records) }
 }
 
 /// Walks over the records of a good batch: (offset in the batch, header, payload, whole record).
@@ -532,10 +533,10 @@ mod tests {
         assert_eq!(check_records(&good, &header), Ok(()));
         let mut ghost = good.clone();
         ghost[256..384].copy_from_slice(&entry(2, 9));
-        assert_eq!(check_records(&ghost, &header), Err(BadWhy::Records));
+        assert_eq!(check_records(&ghost, &header), Err(BatchDefect::Records));
         let mut lost = good;
         lost[256..384].fill(0);
-        assert!(matches!(check_records(&lost, &header), Err(BadWhy::Record { offset: 256, .. })));
+        assert!(matches!(check_records(&lost, &header), Err(BatchDefect::Record { offset: 256, .. })));
     }
 
     #[test]
@@ -551,7 +552,7 @@ mod tests {
         ];
         for (other, field) in others {
             match belongs(&other, &segment, Lsn(8192)) {
-                Err(BadWhy::Misplaced { field: named, .. }) => assert_eq!(named, field),
+                Err(BatchDefect::Misplaced { field: named, .. }) => assert_eq!(named, field),
                 result => panic!("{field}: {result:?}"),
             }
         }

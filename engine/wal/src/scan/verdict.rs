@@ -5,7 +5,7 @@
 //! WAL.
 
 use crate::batch::frozen::BatchLink;
-use crate::error::{BadWhy, OpenError, Verdict};
+use crate::error::{BatchDefect, OpenError, Verdict};
 use crate::format::{BatchHeader, Footer, Span};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::scanner::{RejectedBatch, Scanner, footer_of};
@@ -64,7 +64,7 @@ impl Scanner<'_> {
         let proven = self.part.end.is_some() || self.part.durable > invalid.lsn;
         let mut evidence = Evidence { proven, ..Evidence::default() };
         evidence.unreadable =
-            invalid.why == BadWhy::Unreadable && self.may_hide_a_batch(disk, self.at, invalid)?;
+            invalid.why == BatchDefect::Unreadable && self.may_hide_a_batch(disk, self.at, invalid)?;
         self.search(disk, invalid, &mut evidence)?;
         if let Some((footer, end, link)) = self.own_footer(disk, invalid, &mut evidence)? {
             evidence.spans = Some(footer.own);
@@ -126,7 +126,7 @@ impl Scanner<'_> {
                         }
                         // Any other unreadable page stems from the file's earlier use, or lies in a batch whose first
                         // page was readable and that still has its footer.
-                        Err(why @ BadWhy::Unreadable) if lsn == source.header.start() => {
+                        Err(why @ BatchDefect::Unreadable) if lsn == source.header.start() => {
                             let there = RejectedBatch { lsn, why, header: None };
                             evidence.unreadable |= self.may_hide_a_batch(disk, at, &there)?;
                         }

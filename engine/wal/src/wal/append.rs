@@ -5,7 +5,7 @@
 use crate::batch::builder::GrowingBatch;
 use crate::batch::layout::{RecordClass, RecordShape, whole_pages};
 use crate::batch::spans::EntrySpan;
-use crate::error::{Busy, BusyWhy};
+use crate::error::{Busy, WalBusyReason};
 use crate::format::Boundary;
 use crate::index::partition::PartitionLog;
 use crate::segment::table::SegmentTable;
@@ -704,7 +704,7 @@ fn check_payload(header: &RecordHeader, payload: &[u8]) -> Result<(), Busy> {
 
 /// Refuses a payload that would fit a batch, but whose record would be invalid.
 fn refuse_oversized(bytes: usize) -> Result<(), Busy> {
-    if bytes > PAYLOAD_BYTES_MAX { Err(Busy { why: BusyWhy::TooLarge, room: 0 }) } else { Ok(()) }
+    if bytes > PAYLOAD_BYTES_MAX { Err(Busy { why: WalBusyReason::TooLarge, room: 0 }) } else { Ok(()) }
 }
 
 /// Asserts that an entry follows the last one, in a generation that the hard state has reached.

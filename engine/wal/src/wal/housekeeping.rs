@@ -1,10 +1,10 @@
 //! Housekeeping: all work of a turn that no append waits for.
 //!
-//! A round runs after the submission of the turn's batch. If it leaves no work under way, it begins a [`Rest`]. Builds
+//! A round runs after the submission of the turn's batch. If it leaves no work under way, it begins a [`IdleLimits`]. Builds
 //! with debug assertions run the skipped rounds too, and assert that they do nothing.
 
 use super::background::reclaim;
-use super::rest::Rest;
+use super::idle_limits::IdleLimits;
 use super::{SaveCallback, Wal};
 use tidelog_io::Io;
 use tidelog_types::Monotonic;
@@ -38,7 +38,7 @@ impl Wal {
         self.make_segments(io);
         self.read_for_scrubber(io);
         self.scrubber.write_headers(&mut self.core, io);
-        self.core.rest = if self.may_rest() { self.next_rest() } else { Rest::default() };
+        self.core.rest = if self.may_rest() { self.next_rest() } else { IdleLimits::default() };
     }
 
     /// Whether no work waits for the next turn, or for a batch.
@@ -55,7 +55,7 @@ impl Wal {
             && !reclaim::has_candidate(core, &self.checkpoints)
     }
 
-    fn next_rest(&self) -> Rest {
+    fn next_rest(&self) -> IdleLimits {
         let (core, lsn) = (&self.core, self.core.growing.lsn);
         let (idle_deadline, busy_deadline) = (self.timers(true), self.timers(false));
         let until = Monotonic::earliest([idle_deadline, self.checkpoints.due_at(core)]);
@@ -64,8 +64,12 @@ impl Wal {
             // A checkpoint may wait for the first batch of a segment.
             until_lsn = until_lsn.min(lsn.plus(1));
         }
-        let mut rest =
-            Rest { until: until.unwrap_or(Monotonic(u64::MAX)), until_lsn, idle_deadline, busy_deadline };
+        let mut rest = IdleLimits {
+            until: until.unwrap_or(Monotonic(u64::MAX)),
+            until_lsn,
+            idle_deadline,
+            busy_deadline,
+        };
         rest.note_batch(lsn);
         rest
     }

@@ -5,8 +5,8 @@
 //! Reads, checkpoints, summaries, sorting and scrubbing keep their own state and are handed the core;
 //! the core does not know them.
 
+use super::idle_limits::IdleLimits;
 use super::operations::{Operations, PendingOp};
-use super::rest::Rest;
 use super::slow::SlowBatches;
 use super::space::SpaceLevel;
 use super::writes::BatchWrites;
@@ -14,7 +14,7 @@ use crate::batch::builder::{GrowingBatch, RecordPlacement};
 use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchLink, FrozenBatch};
 use crate::batch::layout::{RecordClass, RecordShape};
 use crate::batch::spans::EntrySpan;
-use crate::error::{Busy, BusyWhy};
+use crate::error::{Busy, WalBusyReason};
 use crate::event::{Stats, WalEvent};
 use crate::format::FLAG_MARKER;
 use crate::index::partitions::PartitionIndexes;
@@ -62,7 +62,7 @@ pub(crate) struct WalCore {
     pub(super) operations: Operations,
     pub(super) space: SpaceLevel,
     pub(super) turns: BatchArbiter,
-    pub(super) rest: Rest,
+    pub(super) rest: IdleLimits,
     /// Whether a write or a sync failed. Nothing is reported after that.
     pub(super) failed: bool,
     /// Whether new entries wait for a pass.
@@ -132,7 +132,7 @@ impl WalCore {
             operations: Operations::new(epoch),
             space: SpaceLevel::default(),
             turns: BatchArbiter::default(),
-            rest: Rest::default(),
+            rest: IdleLimits::default(),
             failed: false,
             holds_appends: false,
             checked_at: Some(clock.now),
@@ -197,7 +197,7 @@ impl WalCore {
     pub(super) fn admit_entries(&self, class: RecordClass, partition: PartitionId) -> Result<(), Busy> {
         self.admit_class(class)?;
         if self.holds_appends && class == RecordClass::Bulk && partition != PartitionId::CORE {
-            return Err(Busy { why: BusyWhy::Sorting, room: 0 });
+            return Err(Busy { why: WalBusyReason::Sorting, room: 0 });
         }
         Ok(())
     }
@@ -205,8 +205,8 @@ impl WalCore {
     #[inline(always)]
     fn admit_class(&self, class: RecordClass) -> Result<(), Busy> {
         match class {
-            _ if self.failed => Err(Busy { why: BusyWhy::Failed, room: 0 }),
-            RecordClass::Bulk if self.is_full() => Err(Busy { why: BusyWhy::Space, room: 0 }),
+            _ if self.failed => Err(Busy { why: WalBusyReason::Failed, room: 0 }),
+            RecordClass::Bulk if self.is_full() => Err(Busy { why: WalBusyReason::Space, room: 0 }),
             _ => Ok(()),
         }
     }
@@ -300,14 +300,14 @@ impl WalCore {
         class: RecordClass,
         roll: RecordClass,
     ) -> Result<RecordPlacement, Busy> {
-        let mut why = BusyWhy::Batch;
+        let mut why = WalBusyReason::Batch;
         if self.growing.is_empty() && self.growing.limit() < self.options.batch_bytes_max {
             if self.may_roll(roll) && self.roll() {
                 if let Some(plan) = self.growing.plan(shapes, spans, class) {
                     return Ok(plan);
                 }
             } else {
-                why = BusyWhy::Segment;
+                why = WalBusyReason::Segment;
             }
         }
         self.turns.crowded = self.turns.background;

@@ -3,7 +3,7 @@
 use crate::common::{DIR, NODE, Rig, segments, tiny, whole};
 use std::time::Duration;
 use tidelog_io::{Foreground, Op};
-use tidelog_wal::{BadWhy, OpenError, Options};
+use tidelog_wal::{BatchDefect, OpenError, Options};
 
 fn remove(rig: &mut Rig, file: &str) {
     rig.io = None;
@@ -70,7 +70,9 @@ fn no_written_segment_vanishes_in_silence() {
                         OpenError::Missing { .. } | OpenError::Checkpoint { .. } | OpenError::Lost { .. },
                     ) => missed += 1,
                     // The checkpoint names its entries, which are reported.
-                    Ok(report) if report.findings.iter().any(|finding| finding.why == BadWhy::Missing) => {
+                    Ok(report)
+                        if report.findings.iter().any(|finding| finding.why == BatchDefect::Missing) =>
+                    {
                         rig.rest(Duration::from_millis(200));
                         assert!(!rig.lost.is_empty() && rig.check_all(), "{lives} lives, {file} is gone");
                         missed += 1;

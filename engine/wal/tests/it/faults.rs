@@ -5,7 +5,7 @@ use crate::common::{DIR, NODE, Rig, allocating, tiny, whole};
 use std::time::Duration;
 use tidelog_io::Wait;
 use tidelog_sim::{DiskFault, Random};
-use tidelog_wal::{BusyWhy, OpenError, Options, SlowBatchStats, SlowCause, Wal};
+use tidelog_wal::{OpenError, Options, SlowBatchStats, SlowCause, Wal, WalBusyReason};
 
 fn script(rig: &mut Rig) {
     for i in 0..18u8 {
@@ -117,7 +117,7 @@ fn fill_and_promise(options: &Options) {
     // Append entries until the WAL would have to roll into its reserve.
     rig.fill(&[2; 30_000], 200);
     assert!(rig.failed.is_none());
-    assert_eq!(rig.entry(0, &[3; 10]).unwrap_err().why, BusyWhy::Space);
+    assert_eq!(rig.entry(0, &[3; 10]).unwrap_err().why, WalBusyReason::Space);
     assert_eq!(rig.wal().room(), 0);
     (0..6).for_each(|_| rig.vote_again(1));
     let left = rig.world.files(NODE).into_iter().filter(|f| f.0.ends_with(".tmp")).count();
@@ -153,7 +153,7 @@ fn a_full_disk_takes_entries_that_lead_to_a_log_start() {
     rig.world.set_capacity(NODE, Some(rig.world.disk_used(NODE)));
     rig.fill(&[2; 30_000], 200);
     let entries = [(1, vec![3; 20_000])];
-    assert_eq!(rig.records(0, &entries).unwrap_err().why, BusyWhy::Space);
+    assert_eq!(rig.records(0, &entries).unwrap_err().why, WalBusyReason::Space);
     let mut taken = 0;
     while rig.wal().room_to_log_start() > 30_000 {
         rig.records_by(Wal::append_records_to_log_start, 0, &entries).unwrap();
@@ -276,7 +276,7 @@ fn a_batch_that_finds_no_space_is_opened_again_and_doubted() {
         rig.wal().refuse_entries_until(until);
         rig.tick();
         assert!(rig.full);
-        assert_eq!(rig.entry(0, b"later").unwrap_err().why, BusyWhy::Space);
+        assert_eq!(rig.entry(0, b"later").unwrap_err().why, WalBusyReason::Space);
         rig.vote_again(1);
         rig.rest(Duration::from_secs(3));
         assert!(!rig.full, "the doubt is over");
@@ -338,7 +338,7 @@ fn control_records_fit_beside_any_bulk() {
         match rig.entry(0, &vec![7; len]) {
             Ok(()) => {}
             Err(busy) => {
-                assert!(busy.room < len + 1 || busy.why != BusyWhy::Batch);
+                assert!(busy.room < len + 1 || busy.why != WalBusyReason::Batch);
                 let generation = rig.part(1).hard_state.0 + 1;
                 rig.hard_state(1, generation, 0).expect("there is room for a hard state");
                 rig.flush();
@@ -472,8 +472,8 @@ fn a_payload_above_the_limit_of_a_record_is_refused() {
     let options = Options { segment_bytes: 16 << 20, batch_bytes_max: 4 << 20, ..tiny() };
     let mut rig = Rig::opened(1, options);
     let largest = tidelog_types::limits::PAYLOAD_BYTES_MAX;
-    assert_eq!(rig.entry(0, &vec![1; largest + 1]).unwrap_err().why, BusyWhy::TooLarge);
-    assert_eq!(rig.begin(0, 5, false, &vec![1; largest + 1]).unwrap_err().why, BusyWhy::TooLarge);
+    assert_eq!(rig.entry(0, &vec![1; largest + 1]).unwrap_err().why, WalBusyReason::TooLarge);
+    assert_eq!(rig.begin(0, 5, false, &vec![1; largest + 1]).unwrap_err().why, WalBusyReason::TooLarge);
     rig.entry(0, &vec![2; largest]).unwrap();
     rig.reopen();
     assert_eq!(rig.wal().last(tidelog_types::PartitionId(0)).index.0, 1);

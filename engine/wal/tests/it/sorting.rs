@@ -4,7 +4,7 @@ use crate::common::{Bare, MOMENTS, NODE, Naming, seeds};
 use std::time::Duration;
 use tidelog_sim::{DiskFault, Random};
 use tidelog_types::PartitionId;
-use tidelog_wal::{BadWhy, BusyWhy, Options};
+use tidelog_wal::{BatchDefect, Options, WalBusyReason};
 
 const SMALL: u64 = 256 << 10;
 const LARGE: u64 = 2 << 20;
@@ -402,7 +402,7 @@ fn no_unlisted_file_is_removed_while_a_listed_one_is_missing() {
     let stranger = "/data/wal/4000100000000000.sorted";
     bare.create(stranger);
     let report = bare.open().unwrap();
-    assert!(report.findings.iter().any(|finding| finding.why == BadWhy::Missing), "{report:?}");
+    assert!(report.findings.iter().any(|finding| finding.why == BatchDefect::Missing), "{report:?}");
     (0..60).for_each(|_| bare.write(0..8));
     bare.rest(5);
     assert!(bare.files(".sorted").iter().any(|file| file == stranger));
@@ -426,9 +426,12 @@ fn appends_wait_for_a_pass_that_is_far_behind_and_votes_do_not() {
     bare.until(|bare| {
         let why =
             (0..200).cycle().find_map(|partition| bare.try_append(partition).err()).map(|busy| busy.why);
-        if why == Some(BusyWhy::Sorting) {
+        if why == Some(WalBusyReason::Sorting) {
             refused += 1;
-            assert_ne!(bare.try_append(PartitionId::CORE.0).map_err(|busy| busy.why), Err(BusyWhy::Sorting));
+            assert_ne!(
+                bare.try_append(PartitionId::CORE.0).map_err(|busy| busy.why),
+                Err(WalBusyReason::Sorting)
+            );
         }
         bare.stats().passes >= 3
     });

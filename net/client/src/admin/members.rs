@@ -125,30 +125,30 @@ impl Admin {
 }
 
 /// The reason why a step is not done.
-enum NotDone {
+enum StepFailure {
     Later(ChangeProgress),
     Never(Error),
 }
 
-impl From<Error> for NotDone {
-    fn from(error: Error) -> NotDone {
+impl From<Error> for StepFailure {
+    fn from(error: Error) -> StepFailure {
         match error {
             Error::Refused(RequestError::MembersUnchanged { again: true, why, .. }) => later(why),
-            Error::Refused(RequestError::MembersUnchanged { why, .. }) => NotDone::Never(refused(why)),
+            Error::Refused(RequestError::MembersUnchanged { why, .. }) => StepFailure::Never(refused(why)),
             Error::Refused(RequestError::Invalid { .. } | RequestError::Denied { .. }) => {
-                NotDone::Never(error)
+                StepFailure::Never(error)
             }
             error => later(format!("the consistent core does not answer: {error}")),
         }
     }
 }
 
-fn later(why: String) -> NotDone {
-    NotDone::Later(ChangeProgress { why, left: None, left_bytes: 0, drained: None })
+fn later(why: String) -> StepFailure {
+    StepFailure::Later(ChangeProgress { why, left: None, left_bytes: 0, drained: None })
 }
 
-fn moving(left: u64, left_bytes: u64, why: String) -> NotDone {
-    NotDone::Later(ChangeProgress { why, left: Some(left), left_bytes, drained: None })
+fn moving(left: u64, left_bytes: u64, why: String) -> StepFailure {
+    StepFailure::Later(ChangeProgress { why, left: Some(left), left_bytes, drained: None })
 }
 
 fn count(number: u64, noun: &str) -> String {
@@ -181,7 +181,7 @@ impl AdminCall {
     }
 
     /// Repeats a step until it is done or refused, or the time is up.
-    async fn until<T, F: Future<Output = Result<T, NotDone>>>(
+    async fn until<T, F: Future<Output = Result<T, StepFailure>>>(
         &self,
         step: impl Fn() -> F,
     ) -> Result<T, Error> {
@@ -189,8 +189,8 @@ impl AdminCall {
         loop {
             let waiting = match step().await {
                 Ok(done) => return Ok(done),
-                Err(NotDone::Never(error)) => return Err(error),
-                Err(NotDone::Later(waiting)) => waiting,
+                Err(StepFailure::Never(error)) => return Err(error),
+                Err(StepFailure::Later(waiting)) => waiting,
             };
             (self.admin.report)(&waiting);
             if clock.now() >= self.until {
@@ -204,7 +204,7 @@ impl AdminCall {
     async fn order(&self, command: Command) -> Result<u64, Error> {
         self.until(|| async {
             match self.client().consistent_core().command(command.clone()).await {
-                Err(unknown @ Error::Unknown { .. }) => Err(NotDone::Never(unknown)),
+                Err(unknown @ Error::Unknown { .. }) => Err(StepFailure::Never(unknown)),
                 version => Ok(version?),
             }
         })
@@ -219,12 +219,12 @@ impl AdminCall {
         self.order(command(node)).await
     }
 
-    async fn progress(&self, node: NodeId) -> Result<NodeProgress, NotDone> {
+    async fn progress(&self, node: NodeId) -> Result<NodeProgress, StepFailure> {
         Ok(self.client().consistent_core().progress(node).await?)
     }
 
     /// Returns the wanted number of replicas of each partition that a node holds or is about to get.
-    async fn replicas_wanted(&self, node: NodeId) -> Result<Vec<usize>, NotDone> {
+    async fn replicas_wanted(&self, node: NodeId) -> Result<Vec<usize>, StepFailure> {
         let mut views = self.client().consistent_core().partitions().await?;
         views.retain(|view| {
             view.members.has(node) || view.order.as_ref().is_some_and(|order| order.to.has(node))
@@ -264,7 +264,7 @@ impl AdminCall {
         found
     }
 
-    async fn core(&self) -> Result<CoreMembers, NotDone> {
+    async fn core(&self) -> Result<CoreMembers, StepFailure> {
         let leads = |status: &NodeStatus| {
             status.partitions.first().is_some_and(|core| core.role == ReplicaRole::Leader)
         };
@@ -281,7 +281,7 @@ impl AdminCall {
     }
 
     /// Returns one of the other nodes that are not drained for each host, or `None` if the node is no member and holds nothing.
-    async fn others(&self, node: NodeId) -> Result<Option<Nodes>, NotDone> {
+    async fn others(&self, node: NodeId) -> Result<Option<Nodes>, StepFailure> {
         let mut others = self.core().await?.all;
         // After a recovery of the core, a lost node is no member and still holds partitions.
         if !others.remove(&node.get()) && self.progress(node).await?.holds == 0 {
@@ -367,8 +367,8 @@ impl AdminCall {
         self.until(|| async {
             let leads = match self.ask(ClientRequest::drain(node, drained)).await {
                 Ok(Reply::Admin(AdminReply::Drained { leads })) => leads,
-                Ok(_) => return Err(NotDone::Never(Error::mismatched())),
-                Err(error) if error.is_denied() => return Err(NotDone::Never(error)),
+                Ok(_) => return Err(StepFailure::Never(Error::mismatched())),
+                Err(error) if error.is_denied() => return Err(StepFailure::Never(error)),
                 // A node that is down leads nothing.
                 Err(_) if moves => 0,
                 Err(error) => return Err(later(error.to_string())),
@@ -392,7 +392,7 @@ impl AdminCall {
                 }
                 _ => return Ok(progress),
             };
-            Err(NotDone::Later(ChangeProgress {
+            Err(StepFailure::Later(ChangeProgress {
                 why,
                 left: Some(leads + progress.holds.unwrap_or(0)),
                 left_bytes,
@@ -403,7 +403,7 @@ impl AdminCall {
     }
 
     /// Counts the nodes that could take the leaderships of a node, or with `moves` its replicas.
-    async fn count_successors(&self, node: NodeId, moves: bool) -> Result<usize, NotDone> {
+    async fn count_successors(&self, node: NodeId, moves: bool) -> Result<usize, StepFailure> {
         if moves {
             let others = self.others(node).await?;
             return Ok(others
@@ -417,7 +417,7 @@ impl AdminCall {
     }
 
     /// Whether a node has a vote in the core that one of `others` nodes could take.
-    async fn has_spare_vote(&self, node: NodeId, others: usize) -> Result<bool, NotDone> {
+    async fn has_spare_vote(&self, node: NodeId, others: usize) -> Result<bool, StepFailure> {
         let core = self.core().await?;
         Ok(others >= core.replication.clamp(3, 5) && core.voting.contains(&node.get()))
     }

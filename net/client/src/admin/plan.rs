@@ -16,7 +16,7 @@ use tidelog_types::{Generation, NodeId, PartitionId, Position, is_before_recover
 /// The outlook of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Prospect {
+pub enum RecoveryOutlook {
     /// The partition has a leader.
     Works,
     /// A majority answers, and can elect a leader by itself.
@@ -89,7 +89,7 @@ pub struct PartitionPlan {
     /// The partition.
     pub partition: u64,
     /// The partition's outlook.
-    pub outcome: Prospect,
+    pub outcome: RecoveryOutlook,
     /// The partition's voters, including outgoing ones.
     pub voters: Nodes,
     /// Reachable learners of a recovered partition that still has only one voter. They show that its recovery is
@@ -265,11 +265,11 @@ impl PartitionPlan {
             .copied();
         let has_majority = is_majority(&members, there);
         let outcome = match best {
-            _ if leader.is_some() => Prospect::Works,
-            _ if has_majority && !is_blocked(&members, &replicas) => Prospect::Waits,
-            Some(_) if has_majority => Prospect::Undecidable,
-            Some(_) => Prospect::Recoverable,
-            None => Prospect::Damaged,
+            _ if leader.is_some() => RecoveryOutlook::Works,
+            _ if has_majority && !is_blocked(&members, &replicas) => RecoveryOutlook::Waits,
+            Some(_) if has_majority => RecoveryOutlook::Undecidable,
+            Some(_) => RecoveryOutlook::Recoverable,
+            None => RecoveryOutlook::Damaged,
         };
         let kept = leader.map(|(_, p)| end(p)).or_else(|| keeps(best?.1)).unwrap_or(Position::ZERO);
         let damaged = replicas.iter().filter(|(_, p)| leader.is_none() && p.damage.is_some());
@@ -307,7 +307,9 @@ impl PartitionPlan {
             loses_state: leader.is_none() && best.is_some_and(|(_, p)| !keeps_state(p, &replicas)),
             damaged,
             also_led_by: also.map(|(node, _)| *node),
-            stranded: those(&|p| matches!(outcome, Prospect::Works | Prospect::Waits) && waits_in_vain(p)),
+            stranded: those(&|p| {
+                matches!(outcome, RecoveryOutlook::Works | RecoveryOutlook::Waits) && waits_in_vain(p)
+            }),
             contradicted: those(&|p| p.contradicted),
             left_behind,
         }
@@ -315,7 +317,7 @@ impl PartitionPlan {
 
     /// Whether a recovery makes one replica continue alone.
     pub fn continues_alone(&self) -> bool {
-        matches!(self.outcome, Prospect::Recoverable | Prospect::Undecidable)
+        matches!(self.outcome, RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable)
     }
 
     /// Whether a recovery may change this partition only if every node answers or is lost.
@@ -326,7 +328,7 @@ impl PartitionPlan {
     /// Whether nothing is left to do.
     pub fn is_healthy(&self) -> bool {
         let troubled = [&self.left_behind, &self.unpromoted, &self.stranded, &self.contradicted];
-        self.outcome == Prospect::Works
+        self.outcome == RecoveryOutlook::Works
             && self.also_led_by.is_none()
             && troubled.iter().all(|nodes| nodes.is_empty())
     }
@@ -334,7 +336,7 @@ impl PartitionPlan {
     /// Whether the partition has a problem that no recovery can fix.
     pub fn is_beyond_recovery(&self) -> bool {
         match self.outcome {
-            Prospect::Works => !self.contradicted.is_empty(),
+            RecoveryOutlook::Works => !self.contradicted.is_empty(),
             _ => !self.needs_all_nodes(),
         }
     }

@@ -11,7 +11,7 @@
 //! Each step follows from the present status of the nodes, so a lost request or answer only costs time. This module does no I/O.
 
 use super::plan::{end, has, keeps, replicas_of};
-use super::{Nodes, PartitionPlan, Prospect, RecoveryError, numbers};
+use super::{Nodes, PartitionPlan, RecoveryError, RecoveryOutlook, numbers};
 use crate::ClientRequest;
 use crate::status::{NodeStatus, PartitionStatus};
 use std::collections::BTreeMap;
@@ -197,7 +197,9 @@ impl RecoveryTask {
     fn next(&mut self, id: u64, nodes: &[NodeStatus]) -> Result<Option<RecoveryStep>, RecoveryError> {
         let now = PartitionPlan::new(id, nodes, None);
         match self {
-            RecoveryTask::GoOn(chosen) if now.outcome != Prospect::Works => chosen.next(id, nodes).map(Some),
+            RecoveryTask::GoOn(chosen) if now.outcome != RecoveryOutlook::Works => {
+                chosen.next(id, nodes).map(Some)
+            }
             // The missing nodes have come back, or the damage was repaired.
             RecoveryTask::GoOn(chosen) if !chosen.told => Ok(None),
             RecoveryTask::GoOn(chosen) => {
@@ -227,7 +229,7 @@ impl RecoveryTask {
 /// Returns the next step that adds the nodes `back` to a recovered partition, as far as its configuration has room.
 fn finish(now: &PartitionPlan, nodes: &[NodeStatus], back: &Nodes) -> Option<RecoveryStep> {
     let partition = PartitionId(now.partition);
-    let leads = |(node, _): &(u64, _)| now.outcome == Prospect::Works && now.node == Some(*node);
+    let leads = |(node, _): &(u64, _)| now.outcome == RecoveryOutlook::Works && now.node == Some(*node);
     let Some((_, leader)) = replicas_of(now.partition, nodes).into_iter().find(leads) else {
         return Some(RecoveryStep::new("no node that answers leads it", []));
     };

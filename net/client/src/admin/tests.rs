@@ -78,12 +78,12 @@ fn prepare(recovery: &mut Recovery, nodes: &mut [NodeStatus]) -> Request {
 #[test]
 fn a_barred_replica_is_no_voter_that_is_left() {
     let mut nodes = [1, 2, 3].map(|id| node(id, Follower, (2, 90 + id), 90, 0));
-    assert_eq!(found_among(&nodes).outcome, Prospect::Waits);
+    assert_eq!(found_among(&nodes).outcome, RecoveryOutlook::Waits);
     nodes[2].partitions[0].excluded = true;
     let found = found_among(&nodes);
     assert_eq!(
         (found.outcome, found.node, found.missing),
-        (Prospect::Recoverable, Some(2), [3, 4, 5].into())
+        (RecoveryOutlook::Recoverable, Some(2), [3, 4, 5].into())
     );
 }
 
@@ -94,7 +94,7 @@ fn silent_learners_are_asked_for() {
     let mut left = node(5, Follower, (2, 90), 90, 0);
     left.partitions[0].learners = ids(&[6, 7]);
     let found = found_among(&[left]);
-    assert_eq!(found.outcome, Prospect::Recoverable);
+    assert_eq!(found.outcome, RecoveryOutlook::Recoverable);
     assert_eq!(found.silent, Nodes::from([1, 2, 3, 4, 6, 7]));
 }
 
@@ -138,22 +138,25 @@ fn the_newest_whole_log_goes_on() {
     };
     let (long, newer) = (node(1, Follower, (2, 90), 70, 0), node(2, Candidate, (3, 80), 75, 0));
     let damaged = node(3, Follower, (3, 95), 95, 1);
-    assert_eq!(look(&[long.clone(), newer.clone()]), (Prospect::Recoverable, Some(2), 80, 75));
-    assert_eq!(look(&[newer.clone(), damaged.clone()]), (Prospect::Recoverable, Some(2), 80, 95));
-    assert_eq!(look(std::slice::from_ref(&damaged)).0, Prospect::Damaged);
+    assert_eq!(look(&[long.clone(), newer.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 75));
+    assert_eq!(look(&[newer.clone(), damaged.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 95));
+    assert_eq!(look(std::slice::from_ref(&damaged)).0, RecoveryOutlook::Damaged);
     let mut only = damaged.clone();
     (only.partitions[0].voters, only.partitions[0].leaderless) = (ids(&[3]), false);
-    assert_eq!(look(&[only]).0, Prospect::Damaged, "a single node does not wait for an election");
-    assert_eq!(look(&[long.clone(), newer.clone(), damaged]).0, Prospect::Waits);
-    assert_eq!(look(&[long, node(2, Leader, (3, 80), 75, 0)]).0, Prospect::Works);
+    assert_eq!(look(&[only]).0, RecoveryOutlook::Damaged, "a single node does not wait for an election");
+    assert_eq!(look(&[long.clone(), newer.clone(), damaged]).0, RecoveryOutlook::Waits);
+    assert_eq!(look(&[long, node(2, Leader, (3, 80), 75, 0)]).0, RecoveryOutlook::Works);
     // A replica that continues alone leads once the recovery's entry is durable.
     let mut alone = node(1, Leader, (70_000, 91), 90, 0);
     alone.partitions[0].voters = ids(&[1]);
     alone.partitions[0].configuration = Index(91);
-    assert_eq!(look(std::slice::from_ref(&alone)).0, Prospect::Waits);
+    assert_eq!(look(std::slice::from_ref(&alone)).0, RecoveryOutlook::Waits);
     alone.partitions[0].high_water = Index(91);
-    assert_eq!(look(&[alone]).0, Prospect::Works);
-    assert_eq!(look(&[filled!(NodeStatus { node: NodeId(1), cluster_partitions: 1 })]).0, Prospect::Gone);
+    assert_eq!(look(&[alone]).0, RecoveryOutlook::Works);
+    assert_eq!(
+        look(&[filled!(NodeStatus { node: NodeId(1), cluster_partitions: 1 })]).0,
+        RecoveryOutlook::Gone
+    );
     // The nodes that were declared lost run again, and have their own leader.
     let again = [node(1, Leader, (70_000, 91), 91, 0), node(2, Leader, (3, 91), 91, 0)];
     let mut again = again.to_vec();
@@ -195,7 +198,10 @@ fn the_lost_majority_does_not_stand_for_a_recovered_log_without_a_leader() {
     let mut left = node(1, Follower, (2 + 3 * Generation::ERA, 95), 95, 0);
     left.partitions[0].voters = ids(&[1, 2]);
     let found = found_among(&[left, node(3, Follower, (3, 99), 99, 0), node(5, Leader, (3, 99), 99, 0)]);
-    assert_eq!((found.outcome, found.node, found.also_led_by), (Prospect::Recoverable, Some(1), Some(5)));
+    assert_eq!(
+        (found.outcome, found.node, found.also_led_by),
+        (RecoveryOutlook::Recoverable, Some(1), Some(5))
+    );
 }
 
 /// Regression: the plan said that a majority answered, and that the partition needed no recovery.
@@ -203,7 +209,7 @@ fn the_lost_majority_does_not_stand_for_a_recovered_log_without_a_leader() {
 fn an_entry_that_nobody_has_or_can_deny_is_named() {
     let mut nodes = [torn(1, &[1, 2, 3]), survivor(2, &[1, 2, 3], 90)];
     let found = found_among(&nodes);
-    assert_eq!((found.outcome, found.node, found.kept_to), (Prospect::Undecidable, Some(2), 90));
+    assert_eq!((found.outcome, found.node, found.kept_to), (RecoveryOutlook::Undecidable, Some(2), 90));
     assert_eq!(found.damaged, Some(DamagedEntry { node: 1, index: 91, generation: 2 }));
     assert!(
         plan_among(&nodes)
@@ -224,21 +230,21 @@ fn no_entry_is_given_up_while_the_partition_can_help_itself() {
     let outcome = |others: &[NodeStatus]| found_among(&[&[torn(1, &voters)], others].concat()).outcome;
     assert_eq!(
         outcome(&[survivor(2, &voters, 90), survivor(3, &voters, 90)]),
-        Prospect::Waits,
+        RecoveryOutlook::Waits,
         "two elect one"
     );
     assert_eq!(
         outcome(&[torn(2, &voters), survivor(3, &voters, 91)]),
-        Prospect::Waits,
+        RecoveryOutlook::Waits,
         "node 3 has the entry"
     );
-    assert_eq!(outcome(&[torn(2, &voters), survivor(3, &voters, 90)]), Prospect::Undecidable);
+    assert_eq!(outcome(&[torn(2, &voters), survivor(3, &voters, 90)]), RecoveryOutlook::Undecidable);
     let mut other = torn(2, &voters);
     other.partitions[0].leaderless = false;
-    assert_eq!(outcome(&[other.clone()]), Prospect::Waits, "it is too early to say");
+    assert_eq!(outcome(&[other.clone()]), RecoveryOutlook::Waits, "it is too early to say");
     other.partitions[0].leaderless = true;
     other.partitions[0].damage.as_mut().unwrap().index = Index(85);
-    assert_eq!(outcome(&[other]), Prospect::Waits, "each has what the other one lacks");
+    assert_eq!(outcome(&[other]), RecoveryOutlook::Waits, "each has what the other one lacks");
 }
 
 #[test]

@@ -17,7 +17,7 @@ use super::route::{AddressId, AddressState, Addresses, Route, RouteKey};
 use super::{ClientOptions, ClientRequest, Error};
 use crate::reads::Target;
 use core::time::Duration;
-use runs::{RequestNumber, Run, RunAppend};
+use runs::{AppendRun, RequestNumber, RunAppend};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use tidelog_connection::{NetOp, SEND_BYTES_MAX, SEND_PIECES_MAX, Slab, SlabKey, io_tag};
@@ -53,7 +53,7 @@ struct PendingRequest {
     tag: u64,
     request: Request,
     /// All appends, if others have joined `request`.
-    run: Option<Box<Run>>,
+    run: Option<Box<AppendRun>>,
     route: RouteKey,
     lane: u32,
     order: u64,

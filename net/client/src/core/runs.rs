@@ -14,7 +14,7 @@ use tidelog_types::{AppendOptions, BatchHead, Monotonic, Offset, Offsets, Partit
 
 /// The appends of a request that stands for several.
 #[derive(Debug)]
-pub(super) struct Run {
+pub(super) struct AppendRun {
     partition: PartitionId,
     /// An append that was answered alone leaves a gap.
     appends: Vec<Option<RunAppend>>,
@@ -29,7 +29,7 @@ pub(super) struct RunAppend {
     pub(super) record: Bytes,
 }
 
-impl Run {
+impl AppendRun {
     #[inline]
     pub(super) fn push(&mut self, append: RunAppend) {
         self.payload_bytes += framed_bytes(append.record.len());
@@ -98,7 +98,7 @@ impl ClientCore {
         request: &Request,
         (partition, lane): (PartitionId, u32),
         terms: (RouteKey, Duration, Monotonic),
-    ) -> Option<&mut Run> {
+    ) -> Option<&mut AppendRun> {
         let newest = self.requests.get_mut(*self.newest.get(&(partition, lane))?)?;
         if (newest.route, newest.timeout, newest.deadline) != terms
             || newest.requests() >= self.run_appends_max
@@ -108,7 +108,8 @@ impl ClientCore {
         let bytes = framed_bytes(record_for_run(request)?.len());
         if newest.run.is_none() {
             let record = record_for_run(&newest.request)?.clone();
-            let run = Run { partition, appends: Vec::with_capacity(16), unanswered: 0, payload_bytes: 0 };
+            let run =
+                AppendRun { partition, appends: Vec::with_capacity(16), unanswered: 0, payload_bytes: 0 };
             newest.run.insert(Box::new(run)).push(RunAppend { tag: newest.tag, order: newest.order, record });
         }
         newest.run.as_deref_mut().filter(|run| run.payload_bytes + bytes <= RUN_BYTES_MAX)
@@ -136,7 +137,7 @@ impl ClientCore {
     }
 
     /// Gives each append of a run its share of the result.
-    pub(super) fn finish_run(&mut self, run: Run, result: Result<Reply, Error>) {
+    pub(super) fn finish_run(&mut self, run: AppendRun, result: Result<Reply, Error>) {
         let entry = result.and_then(|reply| match reply {
             Reply::Appended { offsets, position, .. } if offsets.len() == run.unanswered as u64 => {
                 Ok((offsets.start, position))

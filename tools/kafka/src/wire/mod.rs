@@ -177,7 +177,7 @@ impl Wire for bool {
 }
 
 /// A value that follows its length, and may be null.
-pub trait Counted: Sized {
+pub trait LengthPrefixed: Sized {
     /// The bytes of the length in its fixed form.
     const WIDTH: usize = 4;
     /// Reads a value of this length.
@@ -186,7 +186,7 @@ pub trait Counted: Sized {
     fn write_counted(&self, out: &mut Encoder);
 }
 
-impl<T: Counted> Wire for T {
+impl<T: LengthPrefixed> Wire for T {
     fn read(input: &mut Decoder) -> Option<T> {
         Option::read(input)?
     }
@@ -195,7 +195,7 @@ impl<T: Counted> Wire for T {
     }
 }
 
-impl<T: Counted> Wire for Option<T> {
+impl<T: LengthPrefixed> Wire for Option<T> {
     fn read(input: &mut Decoder) -> Option<Option<T>> {
         input.length(T::WIDTH)?.map_or(Some(None), |length| T::read_content(input, length).map(Some))
     }
@@ -207,7 +207,7 @@ impl<T: Counted> Wire for Option<T> {
     }
 }
 
-impl Counted for String {
+impl LengthPrefixed for String {
     const WIDTH: usize = 2;
     fn read_content(input: &mut Decoder, length: usize) -> Option<String> {
         // A text is copied, so a long one counts as several elements.
@@ -221,7 +221,7 @@ impl Counted for String {
     }
 }
 
-impl Counted for Bytes {
+impl LengthPrefixed for Bytes {
     fn read_content(input: &mut Decoder, length: usize) -> Option<Bytes> {
         input.take(length)
     }
@@ -235,7 +235,7 @@ impl Counted for Bytes {
     }
 }
 
-impl<T: Wire> Counted for Vec<T> {
+impl<T: Wire> LengthPrefixed for Vec<T> {
     fn read_content(input: &mut Decoder, length: usize) -> Option<Vec<T>> {
         input.count(length)?;
         let mut all = Vec::new();

@@ -18,7 +18,7 @@ const NONE: u64 = u64::MAX;
 
 /// The phase in which a segment or a sorted file was removed or renamed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum GivenUp {
+pub(crate) enum RemovalPhase {
     /// While the WAL was running. The file must not be needed at that moment.
     Running,
     /// While the WAL was being opened, or in a turn that opened it. The leftovers of an unfinished opening are removed
@@ -90,7 +90,7 @@ pub(crate) struct DiskChecker {
     /// The batches that the simulator has damaged.
     pub(super) damaged: BTreeSet<u64>,
     /// The positions of released files that have not been checked yet.
-    given_up: Vec<(u64, GivenUp)>,
+    given_up: Vec<(u64, RemovalPhase)>,
     /// The number of completed openings.
     pub(crate) openings: u64,
 }
@@ -171,7 +171,7 @@ impl DiskChecker {
     }
 
     /// Records the files released since the last check.
-    pub(crate) fn given_up(&mut self, segments: Vec<(u64, GivenUp)>) {
+    pub(crate) fn given_up(&mut self, segments: Vec<(u64, RemovalPhase)>) {
         self.given_up.extend(segments);
     }
 
@@ -193,12 +193,12 @@ impl DiskChecker {
             // The first segments may be shorter than `bytes`.
             let end = bases.iter().copied().filter(|next| *next > base).fold(base + bytes, u64::min);
             match by {
-                GivenUp::Running if base >= platter::SORTED_FROM => self.released_sorted(base)?,
-                GivenUp::Running => self.released(base..end)?,
-                GivenUp::Opening if !opened => self.given_up.push((base, by)),
-                GivenUp::Opening if base >= platter::SORTED_FROM => self.released_sorted(base)?,
-                GivenUp::Opening if bases.contains(&base) => {}
-                GivenUp::Opening => self.released(base..end)?,
+                RemovalPhase::Running if base >= platter::SORTED_FROM => self.released_sorted(base)?,
+                RemovalPhase::Running => self.released(base..end)?,
+                RemovalPhase::Opening if !opened => self.given_up.push((base, by)),
+                RemovalPhase::Opening if base >= platter::SORTED_FROM => self.released_sorted(base)?,
+                RemovalPhase::Opening if bases.contains(&base) => {}
+                RemovalPhase::Opening => self.released(base..end)?,
             }
         }
         Ok(())

@@ -63,7 +63,7 @@ pub(crate) use catalog::is_created;
 use commit::Commits;
 use content::Contents;
 use decided::DenialChecker;
-pub(crate) use disk::{DiskChecker, GivenUp};
+pub(crate) use disk::{DiskChecker, RemovalPhase};
 pub(crate) use durable_log::{DurableLog, StoredEntry};
 use election::ElectionChecker;
 use holders::HolderChecker;

@@ -12,7 +12,7 @@ use tidelog_types::{NodeId, PartitionId};
 
 /// An operation on a key that has no answer yet.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct AskedKey {
+pub(super) struct PendingKeyRequest {
     call: Call,
     /// Whether the operation deletes the key.
     deletes: bool,
@@ -52,14 +52,18 @@ impl Client {
             request = request.at(Target::Node(NodeId(node)));
         }
         let call = checkers.keys.call(key, asked);
-        if !self.submit(request, SentRequest::Key(AskedKey { call, deletes })) {
+        if !self.submit(request, SentRequest::Key(PendingKeyRequest { call, deletes })) {
             checkers.keys.answer(call, KeyOutcome::Failed);
         }
     }
 }
 
 /// Records the answer to a key operation.
-pub(super) fn answered(asked: AskedKey, result: Result<Reply, Error>, checkers: &mut Checkers) -> Verdict {
+pub(super) fn answered(
+    asked: PendingKeyRequest,
+    result: Result<Reply, Error>,
+    checkers: &mut Checkers,
+) -> Verdict {
     match told(&result, asked.deletes) {
         Some(told) => checkers.keys.answer(asked.call, told),
         None => return broken(17, format!("{asked:?} was answered with {result:?}")),

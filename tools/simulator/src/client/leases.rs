@@ -23,7 +23,7 @@ pub(crate) struct HeldLease {
 
 /// A request about a lease.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct AskedLease {
+pub(super) struct PendingLeaseRequest {
     sent: Monotonic,
     time: Duration,
     /// The lease to renew, or `None` if a new one was requested.
@@ -46,7 +46,7 @@ impl Client {
             }
             Some(HeldLease { fence, time, .. }) => (
                 Command::Keep(vec![fence.token]),
-                AskedLease { sent, time, keeps: Some(fence), revoked: self.revoked },
+                PendingLeaseRequest { sent, time, keeps: Some(fence), revoked: self.revoked },
             ),
             None => {
                 let resource = self.random.pick(&RESOURCES).copied().unwrap_or_default().into();
@@ -57,7 +57,7 @@ impl Client {
                 let holder = format!("client {}.{}", self.id, self.revoked);
                 (
                     Command::Grant { resource, holder, time_ms },
-                    AskedLease { sent, time, keeps: None, revoked: self.revoked },
+                    PendingLeaseRequest { sent, time, keeps: None, revoked: self.revoked },
                 )
             }
         };
@@ -65,8 +65,13 @@ impl Client {
     }
 
     /// Handles the answer to a lease request.
-    pub(super) fn answered(&mut self, asked: AskedLease, result: &[u8], checkers: &mut Checkers) -> Verdict {
-        let AskedLease { sent, time, keeps, revoked } = asked;
+    pub(super) fn answered(
+        &mut self,
+        asked: PendingLeaseRequest,
+        result: &[u8],
+        checkers: &mut Checkers,
+    ) -> Verdict {
+        let PendingLeaseRequest { sent, time, keeps, revoked } = asked;
         if revoked != self.revoked {
             return Ok(()); // The client has revoked this lease since.
         }

@@ -16,7 +16,7 @@ const PADDING_MAX: u64 = 63;
 
 /// A kind of damage to a file of plain records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Harm {
+pub(super) enum FileDamage {
     /// One byte of a record.
     Flip,
     /// A page cannot be read.
@@ -25,18 +25,18 @@ pub(super) enum Harm {
     Missing,
 }
 
-impl Harm {
+impl FileDamage {
     fn apply(self, world: &World, node: u64, path: &str, record: &Range<u64>, random: &mut Random) -> bool {
         let at = record.start + random.below(RECORD_HEAD.max(record.end - record.start - PADDING_MAX));
         match self {
-            Harm::Flip => world.flip(node, path, at),
-            Harm::Unreadable => world.make_unreadable(node, path, at / PAGE * PAGE, PAGE),
-            Harm::Missing => world.remove(node, path),
+            FileDamage::Flip => world.flip(node, path, at),
+            FileDamage::Unreadable => world.make_unreadable(node, path, at / PAGE * PAGE, PAGE),
+            FileDamage::Missing => world.remove(node, path),
         }
     }
 }
 
-/// The report names, in the order of [`Harm`].
+/// The report names, in the order of [`FileDamage`].
 pub(super) const OF_SORTED: [&str; 3] =
     ["damage: byte of a sorted file", "damage: page of a sorted file", "damage: sorted file missing"];
 pub(super) const OF_SUMMARY: [&str; 3] =
@@ -66,7 +66,7 @@ impl DamagedFiles {
         world: &World,
         random: &mut Random,
         (shard, file): (ShardOf, &SortedFile),
-        harm: Harm,
+        harm: FileDamage,
     ) -> Option<&'static str> {
         // The last record belongs to the summary.
         let record = if random.below(3) == 0 { file.records.last() } else { random.pick(&file.records) }?;
@@ -81,7 +81,7 @@ impl DamagedFiles {
         world: &World,
         random: &mut Random,
         shard: ShardOf,
-        harm: Harm,
+        harm: FileDamage,
     ) -> Option<&'static str> {
         let mut files = platter::files_of(world, shard.0, shard.1);
         files.retain(|(path, _)| path.ends_with(".summary"));

@@ -9,7 +9,9 @@ use super::replaced::CatchUpDeadline;
 use super::{Run, SECOND};
 use crate::checkers::{Verdict, ensure};
 use crate::profile::with_core;
-use tidelog_net::client::admin::{Consent, Nodes, PartitionPlan, Prospect, Recovery, RecoveryPlan, Survey};
+use tidelog_net::client::admin::{
+    Consent, Nodes, PartitionPlan, Recovery, RecoveryOutlook, RecoveryPlan, Survey,
+};
 use tidelog_types::{PartitionId, filled};
 
 /// The time limit for finding a moment at which the node has every committed entry.
@@ -102,7 +104,7 @@ impl Run {
         let plan = RecoveryPlan::new(survey, None).map_err(|error| error.to_string())?;
         // A leader does not know for a moment that it has lost the others.
         let serves =
-            |p: &&PartitionPlan| p.outcome == Prospect::Works && 2 * p.missing.len() < p.voters.len();
+            |p: &&PartitionPlan| p.outcome == RecoveryOutlook::Works && 2 * p.missing.len() < p.voters.len();
         let Some(stuck) = plan.partitions.iter().find(|p| !serves(p)) else { return Ok(()) };
         let consent = Consent { lost, plan: Some(plan.id.clone()) };
         *under_way = Some(plan.accept(&consent).map_err(|error| error.to_string())?);

@@ -18,20 +18,20 @@ const BUFFER_BYTES: usize = 256 << 20;
 pub(super) type RecordOutcome = (u64, Result<Offset, Error>);
 
 /// A writer, and its records in flight in the order of their sending.
-struct Lane {
+struct WriterLane {
     writer: Writer,
     sent: VecDeque<(u64, Pending<Appended>)>,
 }
 
 /// The writers of a log, by the number of their partition.
-pub(super) struct Writers(Vec<Lane>);
+pub(super) struct Writers(Vec<WriterLane>);
 
 impl Writers {
     /// Takes each partition over.
     pub(super) fn open(log: &Log) -> Result<Writers, Failure> {
         let lanes = log.partitions().map(|partition| {
             let options = WriterOptions::take_over().timeout(TIMEOUT).buffer_bytes(BUFFER_BYTES);
-            Ok(Lane { writer: partition.writer_with(options).wait()?, sent: VecDeque::new() })
+            Ok(WriterLane { writer: partition.writer_with(options).wait()?, sent: VecDeque::new() })
         });
         let lanes = lanes.collect::<Result<_, Error>>();
         lanes
@@ -58,7 +58,7 @@ impl Writers {
     pub(super) fn wait(&mut self, time: Duration) -> Vec<RecordOutcome> {
         let mut ended = Vec::new();
         tidelog_io::wait_on_this_thread(Some(time), |cx| {
-            for Lane { sent, .. } in &mut self.0 {
+            for WriterLane { sent, .. } in &mut self.0 {
                 while let Some((number, pending)) = sent.front_mut()
                     && let Poll::Ready(outcome) = Pin::new(pending).poll(cx)
                 {

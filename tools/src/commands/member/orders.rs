@@ -4,7 +4,7 @@
 
 use super::partitions::said;
 use super::target::NodeOrHost;
-use super::{HowArgs, LOOK, MembersClient, forecast, nodes_of};
+use super::{LOOK, MembersClient, MoveOptionArgs, forecast, nodes_of};
 use crate::commands::config::{FIRST_PORT, PORTS_APART};
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -32,7 +32,7 @@ pub(crate) struct AddArgs {
     #[arg(long, value_name = "ADDR", value_parser = flag::address)]
     address: Option<Address>,
     #[command(flatten)]
-    how: HowArgs,
+    how: MoveOptionArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -44,7 +44,7 @@ pub(crate) struct ReplaceArgs {
     #[arg(long, value_name = "ADDR", value_parser = flag::address)]
     address: Option<Address>,
     #[command(flatten)]
-    how: HowArgs,
+    how: MoveOptionArgs,
     /// Give the old directory up even if it has the only replica of a partition
     #[arg(long)]
     force: bool,
@@ -58,7 +58,7 @@ pub(crate) struct RemoveArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    how: HowArgs,
+    how: MoveOptionArgs,
 }
 
 /// The requests of one command, which share its `--timeout`.

@@ -2,7 +2,7 @@
 
 use super::forecast::{self, DryRunArgs};
 use super::{
-    ClusterArgs, HowArgs, LEADER, LOOK, Members, MembersClient, Nodes, REQUEST, names, orders, reach,
+    ClusterArgs, LEADER, LOOK, Members, MembersClient, MoveOptionArgs, Nodes, REQUEST, names, orders, reach,
 };
 use crate::commands::log::{self, COPY_TIMEOUT, LogArgs, named};
 use crate::failure::{Exit, Failure};
@@ -217,7 +217,7 @@ pub(crate) struct ReconfigureArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    how: HowArgs,
+    how: MoveOptionArgs,
 }
 
 #[derive(clap::Args, Debug)]

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_bench::clock;
 use tidelog_net::client::admin::{
-    Admin, Consent, DamagedEntry, Nodes, PartitionPlan, Prospect, RecoveryError, RecoveryPlan, names,
+    Admin, Consent, DamagedEntry, Nodes, PartitionPlan, RecoveryError, RecoveryOutlook, RecoveryPlan, names,
 };
 use tidelog_types::{LogName, PartitionId};
 
@@ -286,7 +286,7 @@ fn is_orphan(plan: &RecoveryPlan, partition: &PartitionPlan) -> bool {
 
 /// Whether a partition has lost its majority, and has no other problem and no known loss.
 fn is_usual(p: &PartitionPlan) -> bool {
-    p.outcome == Prospect::Recoverable
+    p.outcome == RecoveryOutlook::Recoverable
         && p.kept_to >= p.committed_to
         && p.damaged.is_none()
         && !p.loses_state
@@ -360,7 +360,7 @@ fn text(p: &PartitionPlan) -> String {
     if p.loses_state {
         text += "\n  no replica that answers has the state of its state machine, and the log cannot rebuild it. Bring a node with the state back, or restore a backup";
     }
-    if let Some(also) = p.also_led_by.filter(|_| p.outcome != Prospect::Works) {
+    if let Some(also) = p.also_led_by.filter(|_| p.outcome != RecoveryOutlook::Works) {
         text += &format!(
             "\n  node {also} leads the voters {}, which were given up as lost, and serves clients with another log. Stop those nodes first",
             names(&p.left_behind)
@@ -390,7 +390,7 @@ fn outcome_text(p: &PartitionPlan) -> String {
             format!(": entry {index} of generation {generation} is damaged on node {node}")
         });
     match p.outcome {
-        Prospect::Works => {
+        RecoveryOutlook::Works => {
             let mut text = format!("it works, and node {node} leads it");
             let others = names(&p.left_behind);
             if let Some(also) = p.also_led_by.filter(|also| !p.left_behind.contains(also)) {
@@ -413,19 +413,21 @@ fn outcome_text(p: &PartitionPlan) -> String {
             }
             text
         }
-        Prospect::Waits => format!(
+        RecoveryOutlook::Waits => format!(
             "it has no leader, and a majority of the voters {voters} answers. It can elect one by itself. If it has none after ten election time-outs, see `tidelog status`, and ask for the plan again"
         ),
-        Prospect::Gone => {
+        RecoveryOutlook::Gone => {
             String::from("no node that answers has a replica. Nothing can be recovered unless one comes back")
         }
-        Prospect::Damaged => format!(
+        RecoveryOutlook::Damaged => format!(
             "every log that is left has lost committed entries{damaged}. No recovery drops those. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
         ),
-        Prospect::Recoverable | Prospect::Undecidable => {
+        RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable => {
             let sure = *kept_to.min(committed_to);
             let why = match p.outcome {
-                Prospect::Recoverable => format!("the voters {missing} of {voters} are missing{damaged}"),
+                RecoveryOutlook::Recoverable => {
+                    format!("the voters {missing} of {voters} are missing{damaged}")
+                }
                 _ => format!("nobody can be elected{damaged}, and no node that answers has its bytes"),
             };
             let mut text = format!("{why}. Node {node} can go on\n  surely kept: entries up to {sure}");
@@ -473,12 +475,12 @@ mod tests {
     #[test]
     fn the_text_names_the_losses_and_the_nodes_to_stop() {
         let lost = filled!(PartitionPlan {
-            outcome: Prospect::Recoverable,
+            outcome: RecoveryOutlook::Recoverable,
             kept_to: 80,
             committed_to: 95,
             silent: [1, 6].into()
         });
-        let works = filled!(PartitionPlan { outcome: Prospect::Works, also_led_by: Some(1) });
+        let works = filled!(PartitionPlan { outcome: RecoveryOutlook::Works, also_led_by: Some(1) });
         assert!(!is_usual(&lost), "a known loss is never left out");
         assert_eq!(
             total(&[lost.clone(), works.clone()]),

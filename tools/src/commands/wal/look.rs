@@ -120,7 +120,7 @@ fn once(io: &mut dyn Io, dir: &Path, eyes: InspectOptions) -> Inspection {
 mod tests {
     use super::*;
     use tidelog_types::Lsn;
-    use tidelog_wal::BadWhy;
+    use tidelog_wal::BatchDefect;
 
     fn finding(offset: u64) -> Finding {
         Finding {
@@ -130,7 +130,7 @@ mod tests {
             lsn: Lsn(offset),
             epoch: 1,
             bytes: 4096,
-            why: BadWhy::Records,
+            why: BatchDefect::Records,
             spans: Vec::new(),
             quarantined: None,
         }

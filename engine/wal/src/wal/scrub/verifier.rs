@@ -10,7 +10,7 @@
 //! index finds no entry in them.
 
 use crate::batch::frozen::BatchLink;
-use crate::error::BadWhy;
+use crate::error::BatchDefect;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, SegmentHeader, Span};
 use crate::scan::scanner::{belongs, footer_of};
 use tidelog_types::limits::PAGE_BYTES;
@@ -210,11 +210,11 @@ impl Verifier {
             SegmentEnd::At(end) => end,
             _ => self.segment.end(),
         };
-        let found = BatchHeader::decode(page).map_err(BadWhy::Header);
+        let found = BatchHeader::decode(page).map_err(BatchDefect::Header);
         let found = found.and_then(|header| belongs(&header, &self.segment, lsn).map(|()| header));
         let found =
-            found.and_then(|header| if header.end() > end { Err(BadWhy::Length) } else { Ok(header) });
-        let found = if self.unreadable.contains(&lsn) { Err(BadWhy::Unreadable) } else { found };
+            found.and_then(|header| if header.end() > end { Err(BatchDefect::Length) } else { Ok(header) });
+        let found = if self.unreadable.contains(&lsn) { Err(BatchDefect::Unreadable) } else { found };
         match found {
             Ok(header) => {
                 let follows = self.link.is_none_or(|link| {
@@ -304,7 +304,7 @@ impl Verifier {
         }
         let end = header.end();
         if self.unreadable.iter().any(|page| *page >= header.lsn && *page < end) {
-            inside.why.get_or_insert(BadWhy::Unreadable.to_string());
+            inside.why.get_or_insert(BatchDefect::Unreadable.to_string());
         }
         if let Some(mut gap) = self.gap.take() {
             let echo = footer

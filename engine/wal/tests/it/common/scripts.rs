@@ -2,7 +2,7 @@
 
 use super::{NODE, Rig};
 use std::time::Duration;
-use tidelog_wal::{BusyWhy, Options, RecoveryReport};
+use tidelog_wal::{Options, RecoveryReport, WalBusyReason};
 
 impl Rig {
     /// A new WAL that is open.
@@ -84,7 +84,7 @@ impl Rig {
             if self.full {
                 return;
             }
-            assert_ne!(self.entry(0, payload).map_err(|busy| busy.why), Err(BusyWhy::Failed));
+            assert_ne!(self.entry(0, payload).map_err(|busy| busy.why), Err(WalBusyReason::Failed));
             self.drain();
             self.rest(Duration::from_millis(1));
         }

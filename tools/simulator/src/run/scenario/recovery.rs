@@ -5,7 +5,7 @@ use super::*;
 use crate::platter::{self, Item, kind};
 use tidelog_net::client::LogOptions;
 use tidelog_net::client::admin::{
-    Admin, Consent, Nodes, PartitionPlan, Prospect, Recovery, RecoveryError, RecoveryPlan,
+    Admin, Consent, Nodes, PartitionPlan, Recovery, RecoveryError, RecoveryOutlook, RecoveryPlan,
 };
 use tidelog_net::client::logs::LogChange;
 use tidelog_net::client::positions::Generation;
@@ -201,7 +201,7 @@ fn a_torn_write_beside_a_lost_node_is_named_and_dropped() {
         [1, 2].into_iter().for_each(|node| s.start(node));
         s.throughout(secs(8), "nobody can tell whether it was committed", || s.leading(P0).is_none());
         let found = first_partition(s);
-        assert_eq!((found.outcome, found.kept_to), (Prospect::Undecidable, torn - 1));
+        assert_eq!((found.outcome, found.kept_to), (RecoveryOutlook::Undecidable, torn - 1));
         assert_eq!(found.damaged.map(|entry| (entry.node, entry.index)), Some((1, torn)));
         assert_eq!([1, 2].map(|node| wait(s, node).kind), ["entry", "leader"]);
         assert!(wait(s, 1).waited_ms >= 8_000 && wait(s, 1).command == "tidelog recover plan");
@@ -247,7 +247,11 @@ fn the_core_goes_on_with_the_nodes_that_are_left() {
         let lost = Nodes::from([core_voters[0], core_voters[1]]);
         lost.iter().for_each(|node| s.wipe(*node));
         let core = plan(s).partitions.pop().unwrap();
-        assert_eq!((core.outcome, core.node), (Prospect::Recoverable, Some(core_voters[2])), "{core:?}");
+        assert_eq!(
+            (core.outcome, core.node),
+            (RecoveryOutlook::Recoverable, Some(core_voters[2])),
+            "{core:?}"
+        );
         apply(s, lost.clone()).unwrap();
         let now = replica(s, s.leader(CORE), CORE).unwrap();
         assert_eq!(now.voters.len() + now.learners.len(), 2, "{now:?}");

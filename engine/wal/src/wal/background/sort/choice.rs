@@ -27,7 +27,7 @@ const MERGED: usize = 16;
 
 /// The state of the WAL and of its disk, as far as it decides the choice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Situation {
+pub(super) struct PassConditions {
     pub(super) segment_bytes: u64,
     pub(super) budget: u64,
     /// Whether space is reclaimed below the budget too.
@@ -65,7 +65,7 @@ pub(super) struct PassPlan {
 
 type Candidate = (Lsn, Contents);
 
-impl Situation {
+impl PassConditions {
     /// Chooses the next pass among the table's `candidates`, which ascend.
     pub(super) fn choose(&self, candidates: &[Candidate], totals: Totals) -> Option<PassPlan> {
         let with = |health| candidates.iter().copied().filter(move |(_, file)| file.health == health);
@@ -179,7 +179,7 @@ mod tests {
     use crate::segment::name::SORTED_START;
 
     const INTERLEAVED: Layout = Layout::Interleaved { stays: None };
-    const LOADED: Situation = Situation {
+    const LOADED: PassConditions = PassConditions {
         segment_bytes: 100,
         budget: 1000,
         is_steady: true,
@@ -189,11 +189,11 @@ mod tests {
         room: u64::MAX,
         has_spare: true,
     };
-    const PAUSED: Situation = Situation { is_thorough: true, ..LOADED };
-    const FULL: Situation = Situation { is_tight: true, is_exhausted: true, room: 0, ..PAUSED };
+    const PAUSED: PassConditions = PassConditions { is_thorough: true, ..LOADED };
+    const FULL: PassConditions = PassConditions { is_tight: true, is_exhausted: true, room: 0, ..PAUSED };
 
     /// Chooses among files of 100 bytes, given by layout and live bytes.
-    fn plan(situation: Situation, files: impl IntoIterator<Item = (Layout, u64)>) -> Option<PassPlan> {
+    fn plan(situation: PassConditions, files: impl IntoIterator<Item = (Layout, u64)>) -> Option<PassPlan> {
         let file = |(at, (layout, live)): (u64, (Layout, u64))| {
             let start = if matches!(layout, Layout::Thin { .. }) { SORTED_START } else { Lsn(0) };
             (start.plus(at), Contents { layout, live, stored: 100, capacity: 100, ..Contents::default() })
@@ -203,7 +203,7 @@ mod tests {
         situation.choose(&Vec::from_iter(all.into_iter().filter(|(_, file)| file.is_candidate())), totals)
     }
 
-    fn sources(situation: Situation, files: impl IntoIterator<Item = (Layout, u64)>) -> Vec<u64> {
+    fn sources(situation: PassConditions, files: impl IntoIterator<Item = (Layout, u64)>) -> Vec<u64> {
         plan(situation, files)
             .iter()
             .flat_map(|plan| &plan.sources)
@@ -215,7 +215,7 @@ mod tests {
     fn the_oldest_half_is_sorted_above_the_budget_and_dense_data_never() {
         assert_eq!(sources(PAUSED, [(INTERLEAVED, 95); 10]), []);
         assert_eq!(sources(LOADED, [(INTERLEAVED, 95); 11]), [0, 1, 2, 3, 4, 5]);
-        assert_eq!(sources(Situation { room: 200, ..LOADED }, [(INTERLEAVED, 95); 11]), [0, 1]);
+        assert_eq!(sources(PassConditions { room: 200, ..LOADED }, [(INTERLEAVED, 95); 11]), [0, 1]);
         assert_eq!(sources(FULL, [(INTERLEAVED, 95); 11]), [], "it would free nothing");
         assert_eq!(sources(PAUSED, [(Layout::Sorted, 80); 1000]), []);
         let stays = Some(PartitionId(7));
@@ -243,8 +243,8 @@ mod tests {
         assert_eq!(plan(FULL, [(INTERLEAVED, 10)]), None);
         assert_eq!(plan(FULL, [(INTERLEAVED, 70); 3]), None);
         assert_eq!(sources(FULL, [70, 70, 90, 60, 70].map(|live| (INTERLEAVED, live))), [3, 0, 1, 4]);
-        assert_eq!(plan(Situation { has_spare: false, ..FULL }, [(INTERLEAVED, 10); 2]), None);
-        let fills = |room| plan(Situation { room, ..FULL }, [(INTERLEAVED, 10); 2]).unwrap().fills_spare;
+        assert_eq!(plan(PassConditions { has_spare: false, ..FULL }, [(INTERLEAVED, 10); 2]), None);
+        let fills = |room| plan(PassConditions { room, ..FULL }, [(INTERLEAVED, 10); 2]).unwrap().fills_spare;
         assert_eq!((fills(9), fills(10)), (true, false));
     }
 

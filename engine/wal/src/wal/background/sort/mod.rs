@@ -19,7 +19,7 @@ use crate::wal::operations::PendingOp;
 use crate::wal::read::job::{ReadJob, ReadPurpose};
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
-use choice::Situation;
+use choice::PassConditions;
 use core::time::Duration;
 use pace::Pace;
 use pass::{Pass, Progress};
@@ -43,7 +43,7 @@ enum Job {
 #[derive(Debug, Default)]
 struct Schedule {
     /// The facts of the last choice, or `None` if the next one is needed in any case.
-    seen: Option<(TableVersion, Situation)>,
+    seen: Option<(TableVersion, PassConditions)>,
     chosen_at: Monotonic,
     /// The time at which a pause of the appends would change the choice.
     pause_at: Option<Monotonic>,
@@ -150,9 +150,9 @@ impl Sorter {
     }
 
     /// The situation while appends go on.
-    fn situation(&self, core: &WalCore) -> Situation {
+    fn situation(&self, core: &WalCore) -> PassConditions {
         let segment_bytes = core.options.segment_bytes;
-        Situation {
+        PassConditions {
             segment_bytes,
             budget: core.options.log_bytes_target,
             is_steady: core.options.steady,
@@ -185,7 +185,7 @@ impl Sorter {
             core.segments.drop_surplus();
         }
         let (candidates, totals) = (Vec::from_iter(core.files.candidates()), core.files.totals());
-        let thorough = Situation { is_thorough: true, ..situation };
+        let thorough = PassConditions { is_thorough: true, ..situation };
         let current = if is_paused { thorough } else { situation };
         let estimated =
             candidates.iter().find(|(_, file)| file.is_estimated && (current.is_steady || current.is_tight));

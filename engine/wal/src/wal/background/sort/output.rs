@@ -35,20 +35,20 @@ const WRITE_BYTES_MAX: usize = 1 << 20;
 
 /// Consecutive entries of one source, back to back in a buffer or in a file.
 #[derive(Clone, Copy, Debug)]
-struct Run {
+struct EntryRun {
     partition: PartitionId,
     source: Lsn,
     span: SummarySpan,
     after: Boundary,
 }
 
-impl Run {
+impl EntryRun {
     fn next(&self) -> Index {
         Index(self.span.first.0 + u64::from(self.span.count))
     }
 
     /// Appends this run to `runs`, whose bytes it follows, as a part of the last one if it continues that.
-    fn append_to(self, runs: &mut Vec<Run>) {
+    fn append_to(self, runs: &mut Vec<EntryRun>) {
         match runs.last_mut() {
             Some(last)
                 if (last.partition, last.source, last.next())
@@ -72,10 +72,10 @@ struct PartitionRange {
     buffer: Vec<u8>,
     /// The bytes by which the first buffer is shorter than the others.
     head_start: usize,
-    buffered: Vec<Run>,
+    buffered: Vec<EntryRun>,
     /// The file's position, once it exists, and its runs and their bytes.
     base: Option<Lsn>,
-    written: Vec<Run>,
+    written: Vec<EntryRun>,
     written_bytes: u64,
 }
 
@@ -201,7 +201,7 @@ impl SortedOutput {
                 pure: true,
                 before,
             };
-            Run { partition: header.partition, source, span, after: Boundary::after(header) }
+            EntryRun { partition: header.partition, source, span, after: Boundary::after(header) }
                 .append_to(&mut range.buffered);
             range.buffer.reserve_exact(self.buffer_bytes.saturating_sub(range.buffer.len()));
             range.buffer.extend_from_slice(bytes);
@@ -263,11 +263,11 @@ impl SortedOutput {
         let (mut to, mut bytes, most) = (from, 0, WRITE_BYTES_MAX.min(*budget));
         while let Some(run) = range.buffered.get(to).filter(|_| bytes < most) {
             let span = SummarySpan { offset: range.written_bytes, ..run.span };
-            Run { span, ..*run }.append_to(&mut range.written);
+            EntryRun { span, ..*run }.append_to(&mut range.written);
             range.written_bytes += u64::from(span.bytes);
             (to, bytes) = (to + 1, bytes + span.bytes as usize);
         }
-        let bytes_of = |run: &Run| &range.buffer[run.span.offset as usize..][..run.span.bytes as usize];
+        let bytes_of = |run: &EntryRun| &range.buffer[run.span.offset as usize..][..run.span.bytes as usize];
         writer.append(base, range.buffered[from..to].iter().map(bytes_of));
         *budget = budget.saturating_sub(bytes);
         if to < range.buffered.len() {
@@ -315,9 +315,10 @@ impl SortedOutput {
 }
 
 /// Joins the runs, which ascend, as far as their entries are consecutive and of one source. The result descends.
-fn copied_runs(written: &[Run]) -> Vec<(PartitionId, CopiedRun)> {
-    let continues =
-        |a: &Run, b: &Run| (a.partition, a.source, a.next()) == (b.partition, b.source, b.span.first);
+fn copied_runs(written: &[EntryRun]) -> Vec<(PartitionId, CopiedRun)> {
+    let continues = |a: &EntryRun, b: &EntryRun| {
+        (a.partition, a.source, a.next()) == (b.partition, b.source, b.span.first)
+    };
     let joined = written.chunk_by(continues).rev().map(|runs| {
         let (first, last) = (runs[0], runs[runs.len() - 1]);
         let bytes = runs.iter().map(|run| run.span.bytes).sum();

@@ -7,7 +7,7 @@ use tidelog_types::{Lsn, Monotonic};
 
 /// The limits within which housekeeping has nothing to do. The default is no rest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Rest {
+pub(super) struct IdleLimits {
     /// The time at which the rest ends.
     pub(super) until: Monotonic,
     /// The rest ends with the batch that reaches this position.
@@ -18,7 +18,7 @@ pub(super) struct Rest {
     pub(super) busy_deadline: Option<Monotonic>,
 }
 
-impl Rest {
+impl IdleLimits {
     #[inline]
     pub(super) fn is_over(&self, now: Monotonic) -> bool {
         now >= self.until
@@ -42,8 +42,8 @@ mod tests {
 
     #[test]
     fn a_rest_ends_at_either_limit() {
-        assert!(Rest::default().is_over(Monotonic(0)));
-        let mut rest = Rest { until: Monotonic(10), until_lsn: Lsn(100), ..Rest::default() };
+        assert!(IdleLimits::default().is_over(Monotonic(0)));
+        let mut rest = IdleLimits { until: Monotonic(10), until_lsn: Lsn(100), ..IdleLimits::default() };
         rest.note_batch(Lsn(99));
         assert!(!rest.is_over(Monotonic(9)) && rest.is_over(Monotonic(10)));
         rest.note_batch(Lsn(100));

@@ -25,7 +25,7 @@ use tidelog_types::{Generation, Index, Lsn, PartitionId, Position, RecordHeader}
 
 /// The remains of one WAL. They take about 100 bytes of memory for each entry.
 #[derive(Debug)]
-pub struct Remains {
+pub struct SurvivingEntries {
     options: Options,
     entries: BTreeMap<(PartitionId, Index, Generation), FoundEntry>,
     /// Each partition of the checkpoint, with its saved state and its [generations](crate::Wal::generations).
@@ -45,21 +45,24 @@ pub struct FoundEntry {
 
 /// The statements of batches about other places.
 #[derive(Default)]
-struct Leads {
+struct BatchReferences {
     checkpoints: BTreeSet<Lsn>,
     /// The contents of invalid batches, from footers and echoes.
     invalid: BTreeMap<Lsn, Vec<Span>>,
     last_good: Lsn,
 }
 
-impl Remains {
+impl SurvivingEntries {
     /// Reads all files of the WAL, and changes none.
     ///
     /// # Errors
     /// If a file cannot be opened, or a newer program wrote the checkpoint.
-    pub fn find(io: &mut dyn Io, options: &Options) -> Result<Remains, OpenError> {
-        let mut remains =
-            Remains { options: options.clone(), entries: BTreeMap::new(), checkpoint: BTreeMap::new() };
+    pub fn find(io: &mut dyn Io, options: &Options) -> Result<SurvivingEntries, OpenError> {
+        let mut remains = SurvivingEntries {
+            options: options.clone(),
+            entries: BTreeMap::new(),
+            checkpoint: BTreeMap::new(),
+        };
         with_disk(io, |disk| remains.search(disk)).0.map(|()| remains)
     }
 
@@ -104,7 +107,7 @@ impl Remains {
     }
 
     fn search(&mut self, disk: &mut BlockingDisk<'_>) -> Result<(), OpenError> {
-        let (options, mut leads) = (self.options.clone(), Leads::default());
+        let (options, mut leads) = (self.options.clone(), BatchReferences::default());
         let directory = survey(disk, &options.dir)?;
         for segment in &directory.names {
             self.search_segment(disk, segment, &mut leads)?;
@@ -146,7 +149,7 @@ impl Remains {
         &mut self,
         disk: &mut BlockingDisk<'_>,
         segment: &NamedSegment,
-        leads: &mut Leads,
+        leads: &mut BatchReferences,
     ) -> Result<(), OpenError> {
         let (file, len) = disk.open(&segment.path, OpenMode::Read)?;
         let (mut window, mut offset, store) = (ReadAhead::new(file, len), 0, self.options.store);
