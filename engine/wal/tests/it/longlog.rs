@@ -197,8 +197,8 @@ fn one_full_segment_holds_up_no_empty_ones() {
 /// Segments that nobody reads are closed, and reopened by a read.
 #[test]
 fn cold_segments_are_closed_and_opened_when_they_are_read() {
-    // Files that are read, prepared segments, and the files of a pass and a summary.
-    const OPEN_MAX: usize = 16 + 39 + 34;
+    // Files that are read, and prepared segments. The WAL gets more segments than this.
+    const OPEN_MAX: usize = 16 + 10;
     let mut rig = Rig::opened(23, whole());
     for i in 0..900u64 {
         rig.write(0, &[i as u8; 8000]);
