@@ -1,5 +1,5 @@
-//! Every build must restore the backup of version 0.1, understand its clients' frames, and refuse its directories, its peers
-//! and its operators' orders.
+//! Every build must read what each release wrote: data directories, a backup and frames. Of version 0.1 it must refuse the
+//! directories, the peers and the operators' orders.
 //!
 //! `tools/tests/frozen/record` made the files. If a test here fails, correct the program and leave the files as they are.
 
@@ -27,6 +27,7 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// The unpacked files of one release.
 struct Release {
+    is_first: bool,
     dir: TempDir,
     address: String,
     expected: Vec<Value>,
@@ -36,7 +37,7 @@ impl Release {
     fn all() -> Vec<Release> {
         let folders = entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/frozen"));
         let all: Vec<Release> = folders.filter(|path| path.is_dir()).map(Release::unpack).collect();
-        assert!(!all.is_empty(), "no release is recorded");
+        assert!(all.len() >= 2, "a release is missing");
         all
     }
 
@@ -52,7 +53,7 @@ impl Release {
         }
         let expected =
             crate::command::json_lines(&fs::read_to_string(folder.join("expected.jsonl")).unwrap());
-        Release { dir, address, expected }
+        Release { is_first: folder.ends_with("0.1"), dir, address, expected }
     }
 
     fn command(&self, line: &str) -> Command {
@@ -114,8 +115,39 @@ fn points_to_a_restore(message: &str) -> bool {
 }
 
 #[test]
+fn a_node_goes_on_with_the_directory_of_each_release() {
+    for release in Release::all().into_iter().filter(|it| !it.is_first) {
+        release.done("wal verify data1");
+        let nodes = release.serve();
+        release.expected.iter().for_each(|expected| release.compare(expected));
+        release.done("append --log orders --session import --first-sequence 8");
+        for node in nodes {
+            node.signal(nix::sys::signal::SIGKILL);
+            // A node also starts without its checkpoints and its small files. Only its log shows that.
+            let (_, log) = node.wait_end();
+            assert!(log.contains("from the checkpoint") && !log.contains("damaged"), "{log}");
+        }
+        release.done("wal verify data1");
+    }
+}
+
+/// The example `raft_log` has written it.
+#[test]
+fn the_local_log_of_each_release_opens() {
+    for release in Release::all().into_iter().filter(|it| !it.is_first) {
+        let mut options = tidelog_local::Options::new(release.dir.path().join("local"));
+        options.segment_bytes = 1 << 20;
+        let log = tidelog_local::LocalLog::open(options).unwrap();
+        assert_eq!(log.groups().unwrap(), [7, 8]);
+        assert_eq!(log.get(7, "vote").unwrap(), Some(b"node 2".to_vec()));
+        assert_eq!(log.read(7, log.bounds(7).unwrap(), usize::MAX).wait().unwrap(), ["second", "other"]);
+        log.close().unwrap();
+    }
+}
+
+#[test]
 fn a_directory_of_an_earlier_format_is_refused_untouched() {
-    for release in Release::all() {
+    for release in Release::all().into_iter().filter(|it| it.is_first) {
         let directory = release.dir.path().join("data1");
         let before = files(&directory);
         for line in [
@@ -158,7 +190,7 @@ fn text(bytes: &[u8]) -> String {
 }
 
 /// Decodes a whole frame, and returns parts of its content. Requests and answers must encode to the same bytes again.
-fn content(header: &FrameHeader, frame: &[u8]) -> Result<Vec<String>, WireError> {
+fn content(header: &FrameHeader, frame: &[u8], is_first: bool) -> Result<Vec<String>, WireError> {
     let (meta, payload) = frame[wire::HEADER_BYTES..].split_at(header.meta_padded());
     header.check_meta(meta)?;
     let meta = &meta[..header.meta_len as usize];
@@ -166,12 +198,25 @@ fn content(header: &FrameHeader, frame: &[u8]) -> Result<Vec<String>, WireError>
     let mut parts = Vec::new();
     match header.kind {
         FrameKind::Keepalive => {}
-        FrameKind::Hello => {
+        FrameKind::Hello if is_first => {
             assert!(points_to_a_restore(&wire::PeerHello::decode(header, meta).unwrap_err().to_string()));
         }
         FrameKind::Refused => parts.push(format!("{:?}", wire::Refusal::decode(header, meta)?.code)),
         // A peer of that version does not get so far.
-        FrameKind::Messages | FrameKind::Append | FrameKind::Fetched | FrameKind::ShardHeartbeat => {}
+        FrameKind::Messages | FrameKind::Append | FrameKind::Fetched | FrameKind::ShardHeartbeat
+            if is_first => {}
+        FrameKind::Hello => {
+            let hello = wire::PeerHello::decode(header, meta)?.hello;
+            parts.push(format!("node {} of {}", hello.node, hello.cluster_name));
+        }
+        FrameKind::Messages => wire::decode_messages(meta).try_for_each(|message| message.map(drop))?,
+        FrameKind::Append => {
+            for append in wire::decode_appends(meta, payload) {
+                parts.extend(texts(&append?.1));
+            }
+        }
+        FrameKind::Fetched => _ = wire::decode_fetched(meta)?,
+        FrameKind::ShardHeartbeat => _ = wire::decode_shard_heartbeat(header, meta)?,
         FrameKind::ClientHello => parts.push(wire::decode_client_hello(header, meta)?),
         FrameKind::ServerHello => {
             parts.push(format!("node {}", wire::ServerHello::decode(header, meta)?.node))
@@ -228,7 +273,8 @@ fn content(header: &FrameHeader, frame: &[u8]) -> Result<Vec<String>, WireError>
 const TALK: &str = "Hello, ClientHello other, Refused, ServerHello node 1, AppendRequest plain, \
     AppendRequest in-session, AppendIf conditional, Answers appended 2..3, Records plain in-session conditional, \
     Command greeting = hello, StatusAnswer node 2 at 127.63.0.1:7102, OpenSession, Read, Status, \
-    Query, Routes, Operate, Export, Import, retired";
+    Query, Routes, Operate, Export, Import";
+const TALK_SINCE_0_2: &str = "Hello node 2 of frozen, Messages, ShardHeartbeat, Append plain, Append in-session, Append conditional, Admin";
 
 #[test]
 fn the_frames_of_each_release_are_understood() {
@@ -245,12 +291,15 @@ fn the_frames_of_each_release_are_understood() {
                 }
                 let header = FrameHeader::decode(stream).unwrap().expect("a whole header");
                 let frame = stream.split_off(..header.frame_bytes()).expect("a whole frame");
-                let parts = content(&header, frame).unwrap_or_else(|e| panic!("{path:?}, {header:?}: {e}"));
+                let parts = content(&header, frame, release.is_first)
+                    .unwrap_or_else(|e| panic!("{path:?}, {header:?}: {e}"));
                 found.insert(format!("{:?}", header.kind));
                 found.extend(parts.iter().map(|part| format!("{:?} {part}", header.kind)));
             }
         }
-        let missing: Vec<&str> = TALK.split(", ").filter(|said| !found.contains(*said)).collect();
+        let more = if release.is_first { "retired" } else { TALK_SINCE_0_2 };
+        let missing: Vec<&str> =
+            TALK.split(", ").chain(more.split(", ")).filter(|said| !found.contains(*said)).collect();
         assert!(missing.is_empty(), "{missing:?} are not among {found:?}");
     }
 }
