@@ -209,7 +209,7 @@ async def together(rig, seconds=300, plot=''):
     native.start(*[work(p) for p in rig.partitions for work in (native.writer, native.session, native.reader)], native.session(digest))
     native.start(native.keys(), native.leases(), kafka.produce(), kafka.consume(), maintain(), harass(rig, hostile), usage.watch())
     while (age := now() - usage.began) < seconds or not all(rig.counts[kind] for kind in FAULTS):
-        await asyncio.sleep(rig.random.uniform(5, 25))
+        await asyncio.sleep(rig.random.uniform(5, 25 if seconds < LONG else 75))
         kind, (node, *others) = rig.rarest(FAULTS[:-1] if seconds >= LONG and age > seconds / 3 else FAULTS), rig.others(rig.nodes[SURVIVOR])
         say(kind, node.id)
         rig.counts[kind] += 1
