@@ -5,7 +5,7 @@ use bytes::BytesMut;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, ready};
 use std::io::{self, IoSlice};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -22,7 +22,18 @@ pub struct Port {
     config: Config,
 }
 
+fn refusal_of(config: &Config, address: SocketAddr) -> Option<&'static str> {
+    let may_expose = config.security.certificate.is_some() || config.security.mode == SecurityMode::Open;
+    (!may_expose && !address.ip().to_canonical().is_loopback())
+        .then_some("without TLS, only loopback is allowed. Set up TLS, or set security.mode = \"open\"")
+}
+
 impl Port {
+    /// The reason why [`Port::bind`] would refuse these settings. It binds nothing.
+    pub fn refusal(config: &Config) -> Option<&'static str> {
+        refusal_of(config, config.kafka.listen.as_ref()?.to_string().to_socket_addrs().ok()?.next()?)
+    }
+
     /// Listens, if the configuration has a gateway.
     ///
     /// # Errors
@@ -34,13 +45,8 @@ impl Port {
         };
         let listener = TcpListener::bind(address.to_string()).map_err(|error| failed(&error))?;
         let (bound, mut config) = (listener.local_addr()?, config.clone());
-        if config.security.certificate.is_none()
-            && config.security.mode != SecurityMode::Open
-            && !bound.ip().to_canonical().is_loopback()
-        {
-            return Err(failed(
-                &"without TLS, only loopback is allowed. Set up TLS, or set security.mode = \"open\"",
-            ));
+        if let Some(why) = refusal_of(&config, bound) {
+            return Err(failed(&why));
         }
         config.kafka.listen = Some(bound.into());
         Ok(Some(Port { listener, config }))

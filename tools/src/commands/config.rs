@@ -143,7 +143,16 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
         config.advertised().is_none().then(|| "the node has no address: set node.listen".to_owned());
     let diagnostic =
         |problem| Diagnostic { at: None, key: "node.id".into(), value: config.node.id.to_string(), problem };
-    let diagnostics = Vec::from_iter(refusals.chain(is_nowhere).map(diagnostic));
+    let of_kafka =
+        tidelog_kafka::Port::refusal(&config).zip(config.kafka.listen.as_ref()).map(|(why, address)| {
+            Diagnostic {
+                at: None,
+                key: "kafka.listen".into(),
+                value: address.to_string(),
+                problem: why.into(),
+            }
+        });
+    let diagnostics = Vec::from_iter(refusals.chain(is_nowhere).map(diagnostic).chain(of_kafka));
     if !diagnostics.is_empty() {
         return Err(ConfigError::Invalid { origin: file.display().to_string(), diagnostics });
     }

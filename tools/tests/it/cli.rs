@@ -40,6 +40,15 @@ partitions = 8
 "#;
 
 #[test]
+fn the_check_refuses_an_exposed_kafka_port_as_the_start_does() {
+    for (host, expected) in [("127.0.0.1", 0), ("0.0.0.0", 2)] {
+        let kafka = format!("[kafka]\nlisten = '{host}:9092'\nadvertise = '{{host}}:{{9091+id}}'");
+        let (code, _, error) = tidelog(&["config", "check", File::new(&format!("{SOUND}{kafka}")).name()]);
+        assert_eq!((code, error.contains("only loopback")), (expected, expected == 2), "{error}");
+    }
+}
+
+#[test]
 fn a_sound_configuration() {
     let file = File::new(SOUND);
     let (code, stdout, stderr) = tidelog(&["config", "check", file.name()]);
