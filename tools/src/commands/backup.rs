@@ -207,7 +207,8 @@ impl ClientArgs {
     }
 }
 
-const REPEAT: &str = "run the same command again: it goes on where it has stopped";
+const REPEAT: &str =
+    "check the nodes with `tidelog status`, and run the same command again: it goes on where it has stopped";
 const WHOLE: &str = "`tidelog backup verify` shows which backups are whole, and --backup selects one. If none is, move the damaged files away, and restore with --allow-gaps";
 const UNREADABLE: &str =
     "--skip leaves out a log that stays unreadable, and --stale saves nodes that have no majority";
@@ -333,7 +334,7 @@ fn print_backups(
         restorable.iter().for_each(|span| logs.entry(&span.log).or_default().push(span));
     }
     for (log, mut spans) in logs {
-        spans.sort_by_key(|span| std::cmp::Reverse(span.backups[1]));
+        spans.sort_by_key(|span| (span.start == span.end, std::cmp::Reverse(span.backups[1])));
         let lines =
             spans.iter().map(|Span { partition, start, end, backups: [first, last], until_ms, .. }| {
                 let backups = if first == last {

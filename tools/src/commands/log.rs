@@ -199,6 +199,14 @@ impl SettingsArgs {
         with(options, self.require_fence, LogOptions::require_fence)
     }
 
+    fn backup_words(&self) -> &'static str {
+        match self.wait_for_backup {
+            Some(true) => "; trims wait for the next backup",
+            Some(false) => "; trims do not wait for a backup",
+            None => "",
+        }
+    }
+
     fn apply_wait_for_backup(&self, log: &Log) -> Result<(), Failure> {
         let Some(waits) = self.wait_for_backup else { return Ok(()) };
         let (name, failed) = (CursorName::NEXT_BACKUP, self.log.cannot("apply --wait-for-backup to"));
@@ -619,7 +627,7 @@ fn carry_out(command: Command) -> Result<Exit, Failure> {
             let log = log.map_err(args.log.cannot("create"))?;
             args.apply_wait_for_backup(&log)?;
             let line = LogLine::of(log.info());
-            common.print(&line, || format!("created {}", line.words()))?;
+            common.print(&line, || format!("created {}{}", line.words(), args.backup_words()))?;
         }
         Command::Alter(AlterArgs { settings: args, resume_retention }) => {
             let change = if resume_retention { args.change().resume_retention() } else { args.change() };
@@ -631,7 +639,7 @@ fn carry_out(command: Command) -> Result<Exit, Failure> {
             let log = log.map_err(args.log.cannot("alter"))?;
             args.apply_wait_for_backup(&log)?;
             let line = LogLine::of(log.info());
-            common.print(&line, || format!("altered {}", line.words()))?;
+            common.print(&line, || format!("altered {}{}", line.words(), args.backup_words()))?;
         }
         Command::List(args) => {
             let logs = args.connect()?.list_logs().wait();
