@@ -74,14 +74,15 @@ async def suite(rig, name: Literal['librdkafka', 'franz-go', 'rskafka'] = 'librd
     delete their lines there to repeat them."""
     os.environ['LD_LIBRARY_PATH'] = str(JUDGES / 'librdkafka/installed/lib')
     tests = {test: rest for test, *rest in globals()[name.replace('-', '_')](rig.root) if re.search(only, test)}
-    partitions, creates = (4, 'true') if name == 'librdkafka' else (1, 'false')
+    partitions, creates, delay_ms = (4, 'true', 3000) if name == 'librdkafka' else (1, 'false', 0)
 
     async def results(system, names):
         room = asyncio.Semaphore(parallel)
 
         async def passes(test):
             async with room:
-                code, out, err = await run('timeout', '-sKILL', seconds, *tests[test][0])
+                # Hundreds of the tests' threads would starve the brokers of a small host.
+                code, out, err = await run('nice', 'timeout', '-sKILL', seconds, *tests[test][0])
             Path(rig.root, f'{system} {test.replace("/", " ")}.out').write_text(out + err)
             passed = code == 0 and bool(re.search(tests[test][1], out + err))
             say(system, test, 'passes' if passed else 'FAILS' if code else 'is skipped')
@@ -92,13 +93,15 @@ async def suite(rig, name: Literal['librdkafka', 'franz-go', 'rskafka'] = 'librd
     kept = JUDGES / name / 'apache.json'
     theirs = json.loads(kept.read_text()) if kept.exists() else {}
     if missing := [test for test in tests if test not in theirs]:
-        processes = await start_apache(rig.root, {'num.partitions': partitions, 'auto.create.topics.enable': creates, 'offsets.topic.num.partitions': 16})
+        settings = {'num.partitions': partitions, 'auto.create.topics.enable': creates, 'group.initial.rebalance.delay.ms': delay_ms}
+        processes = await start_apache(rig.root, settings | {'offsets.topic.num.partitions': 16})
         theirs |= await results('Kafka', missing)
         kept.write_text(json.dumps(theirs, indent=0))
         for process in processes:
             process.kill()
             process.wait()
-    await rig.start(environment=lambda node: gateway(node) | {'TIDELOG_KAFKA_PARTITIONS': str(partitions), 'TIDELOG_KAFKA_AUTO_CREATE': creates})
+    settings = dict(PARTITIONS=str(partitions), AUTO_CREATE=creates, REBALANCE_DELAY=f'{delay_ms}ms')
+    await rig.start(environment=lambda node: gateway(node) | {f'TIDELOG_KAFKA_{key}': value for key, value in settings.items()})
     ours = await results('Tidelog', tests)
     rig.counts.update({'tests': len(tests), 'pass against Kafka': sum(map(theirs.get, tests)), 'pass here': sum(ours.values())})
     excused = set(re.findall('`([^`]+)`', (PROJECT / 'docs/kafka.md').read_text().partition('## Test suites')[2]))
