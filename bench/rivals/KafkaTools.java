@@ -9,12 +9,7 @@ class KafkaTools {
         var in = new BufferedReader(new InputStreamReader(System.in));
         var printed = new ByteArrayOutputStream();
         System.setOut(new PrintStream(printed, true));
-        Exit.setExitProcedure((code, message) -> {
-            if (code != 0) {
-                System.err.println(printed);
-                System.exit(code);
-            }
-        });
+        Exit.setExitProcedure((code, message) -> {}); // a tool that fails prints no result
         for (String line; (line = in.readLine()) != null;) {
             var words = line.split(" ");
             printed.reset();

@@ -5,7 +5,7 @@
 
 README.md, beside this script, says how each system is run."""
 
-import argparse, base64, os, random, re, subprocess, sys, threading, time
+import argparse, base64, contextlib, os, random, re, subprocess, sys, threading, time
 from pathlib import Path
 
 sys.dont_write_bytecode = True
@@ -20,7 +20,16 @@ import apache
 
 # The options of Kafka's own start script.
 JVM = '-Xms1g', '-Xmx1g', '-XX:+UseG1GC', '-XX:MaxGCPauseMillis=20', '-XX:InitiatingHeapOccupancyPercent=35', '-XX:MaxInlineLevel=15'
-WARM_ROUNDS = 2
+WARM_ROUNDS_MAX = 200
+
+
+def compile_seconds(processes):
+    ticks = 0
+    for stat in (stat for it in processes for stat in Path(f'/proc/{it.pid}/task').glob('*/stat')):
+        with contextlib.suppress(OSError):
+            name, _, fields = stat.read_text().rpartition(')')
+            ticks += sum(map(int, fields.split()[11:13])) if 'CompilerThre' in name else 0
+    return ticks / os.sysconf('SC_CLK_TCK')
 
 
 class Brokers:
@@ -48,7 +57,13 @@ class Brokers:
 class Topic:
     def __init__(self, brokers, partitions, *settings):
         self.brokers, self.name, self.rate = brokers, ('--topic', os.urandom(8).hex()), 5000
-        brokers.tool('TopicCommand', '--create', *self.name, '--partitions', partitions, *settings)
+        brokers.tool('TopicCommand', '--create', *self.name, '--partitions', partitions, *settings, find='Created')
+        # This waits for the leaders. A producer whose first batch is refused can hang (KAFKA-15591).
+        for _ in range(60):
+            time.sleep(2)
+            if brokers.tool('GetOffsetShell', *self.name, find='.+').count(f'{self.name[1]}:') >= partitions:
+                return
+        raise Failure('a new topic has no leaders after two minutes')
 
     def produce(self, records, rate, *settings):
         """Returns the records a second, and the longest wait in ms. The tool counts only acknowledged records."""
@@ -63,10 +78,21 @@ class Topic:
         words = '--num-records', 2000, '--producer-acks', 'all', '--record-size', 1024
         return float(self.brokers.tool('EndToEndLatency', *self.name, *words, find=r'Avg latency: ([\d.]+)'))
 
+    def warm_up(self, figure, compiling_max):
+        """Repeats a load until the JVMs' compilers take less than this share of one core during two rounds."""
+        jvms, share = (self.brokers.tools, *self.brokers.processes), 1
+        for _ in range(WARM_ROUNDS_MAX):
+            began, before, value = time.monotonic(), compile_seconds(jvms), figure(self)
+            last, share = share, (compile_seconds(jvms) - before) / (time.monotonic() - began)
+            say(f'warm-up: {value:,.1f}; compilers took {share:.0%} of a core')
+            if (last + share) / 2 < compiling_max:
+                return
+        raise Failure('the JVMs do not stop compiling')
+
     def leader(self):
         """Waits until all replicas are in sync."""
         for _ in range(240):
-            leader, in_sync = self.brokers.tool('TopicCommand', '--describe', *self.name, find=r'Leader: (\S+).*Isr: (\S*)')
+            leader, in_sync = self.brokers.tool('TopicCommand', '--describe', *self.name, find=r'^(?:.*Leader: (\S+).*Isr: (\S*))?')
             if leader.isdigit() and in_sync.count(',') == 2:
                 return int(leader) - 1
             time.sleep(0.5)
@@ -118,16 +144,16 @@ def rows(turn, options):
     def measure(partitions, figure, rounds=options.rounds, is_load=True):
         sides = Topic(ours, partitions), is_load and Topic(theirs, partitions, '--config', 'flush.messages=1'), Topic(theirs, partitions)
         figures = {topic: [] for topic in sides if topic}
-        for _ in range(WARM_ROUNDS * is_load + rounds):
+        for topic in reversed(figures) if is_load else ():
+            topic.warm_up(figure, options.compiling)
+        for _ in range(rounds):
             for topic in random.sample(list(figures), len(figures)):
                 wait_until_quiet(turn.dir)
                 figures[topic].append(figure(topic))
         for topic in figures:
             topic.brokers.tool('TopicCommand', '--delete', *topic.name)
-        return [topic and figures[topic][-rounds:] for topic in sides]
+        return [topic and figures[topic] for topic in sides]
 
-    say('the JVMs warm up')
-    measure(10, lambda topic: topic.throughput(16 << 10))
     for batch, targets in (16, '≥ 2; ≥ 1'), (256, '≥ 1.5; ≥ 0.8'):
         for partitions in 1, 100:
             title = f'K1: records/s, {partitions} partition{"s" * (partitions > 1)}, batches of {batch} KiB'
@@ -154,5 +180,6 @@ if __name__ == '__main__':
     parser.add_argument('--rounds', type=int, choices=range(1, 101), metavar='N', default=10, help='turns of each system (default: %(default)s)')
     parser.add_argument('--kills', type=int, choices=range(1, 101), metavar='N', default=3, help='fail-overs, and starts (default: %(default)s)')
     parser.add_argument('--seconds', type=float, default=2, help='of a round of K1 (default: %(default)s)')
+    parser.add_argument('--compiling', type=float, default=0.15, help='the share of a core that the compilers of warm JVMs take (default: %(default)s)')
     parser.add_argument('--tidelog', type=path, help='a program to use instead of building tidelog')
     run(compare, parser.parse_args())
