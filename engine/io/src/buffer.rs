@@ -17,7 +17,7 @@ use bytes::Bytes;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::mem::ManuallyDrop;
 use std::ptr::NonNull;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tidelog_types::limits::PAGE_BYTES;
 
@@ -72,6 +72,8 @@ impl IdleBuffers {
         {
             self.bytes += region.capacity();
             self.classes[class].push(region);
+        } else {
+            region.evict();
         }
     }
 
@@ -81,9 +83,8 @@ impl IdleBuffers {
         while self.bytes > 0 && self.bytes + bytes > bytes_max {
             let others = (0..CLASSES).filter(|other| *other != class);
             let largest = others.max_by_key(|other| self.classes[*other].len() << other);
-            if largest.and_then(|largest| self.take(largest)).is_none() {
-                return false;
-            }
+            let Some(region) = largest.and_then(|largest| self.take(largest)) else { return false };
+            region.evict();
         }
         true
     }
@@ -106,11 +107,13 @@ struct Region {
 struct Slab {
     start: NonNull<u8>,
     bytes: usize,
+    /// Whether the kernel may use huge pages. It would fill the holes of evicted regions to make them.
+    is_huge: AtomicBool,
 }
 
 // SAFETY: a Slab only unmaps its memory, when no region of it is left; any thread may do that.
 unsafe impl Send for Slab {}
-// SAFETY: shared access only changes the reference count.
+// SAFETY: shared access only changes atomics.
 unsafe impl Sync for Slab {}
 
 impl Slab {
@@ -118,7 +121,7 @@ impl Slab {
     fn new(bytes: usize) -> Option<Arc<Slab>> {
         let large = bytes >= LARGE_SLAB_BYTES;
         let mapping = if large { sys::map_huge(bytes) } else { sys::map_anonymous(bytes) };
-        Some(Arc::new(Slab { start: NonNull::new(mapping.ok()?)?, bytes }))
+        Some(Arc::new(Slab { start: NonNull::new(mapping.ok()?)?, bytes, is_huge: large.into() }))
     }
 }
 
@@ -149,6 +152,17 @@ impl Region {
             of_arena: false,
             slab: None,
         }
+    }
+
+    /// Frees the memory at once. Otherwise one long-lived buffer would keep its whole slab resident.
+    #[cold]
+    fn evict(self) {
+        let Some(slab) = self.slab.as_ref().filter(|slab| Arc::strong_count(slab) > 1) else { return };
+        if slab.is_huge.swap(false, Ordering::Relaxed) {
+            sys::forbid_huge_pages(slab.start.as_ptr(), slab.bytes);
+        }
+        // SAFETY: this region owns the memory, and ends here.
+        unsafe { sys::discard(self.start.as_ptr(), self.capacity()) }
     }
 
     /// Cuts a new slab into regions. Yields nothing if the slab cannot be mapped.
@@ -391,6 +405,31 @@ mod tests {
         for (n, buffer) in held.iter().enumerate() {
             assert!(buffer.iter().all(|byte| *byte == n as u8));
         }
+    }
+
+    /// The bytes of `slab` that occupy memory.
+    fn resident_bytes(slab: &Slab) -> usize {
+        let mut pages = vec![0; slab.bytes / sys::memory_page_bytes()];
+        // SAFETY: the slab is mapped, and `pages` has a byte for each of its pages.
+        assert_eq!(unsafe { libc::mincore(slab.start.as_ptr().cast(), slab.bytes, pages.as_mut_ptr()) }, 0);
+        pages.iter().filter(|page| *page & 1 == 1).count() * sys::memory_page_bytes()
+    }
+
+    #[test]
+    fn a_buffer_that_outlives_a_burst_does_not_keep_its_slab_resident() {
+        let pool = BufferPool::new(BUSY_IDLE_BYTES_MIN);
+        let mut survivors = Vec::new();
+        for bytes in [OF_SLAB_MAX, 2 * OF_SLAB_MAX].repeat(2) {
+            let mut burst: Vec<_> = (0..2 * BUSY_IDLE_BYTES_MIN / bytes).map(|_| pool.take(bytes)).collect();
+            burst.iter_mut().for_each(|buffer| buffer.fill(7));
+            survivors.extend(burst.into_iter().step_by(LARGE_SLAB_BYTES / bytes));
+        }
+        let slabs = survivors.iter().map(|buffer| buffer.region.slab.as_ref().unwrap());
+        let slabs: std::collections::BTreeMap<_, _> =
+            slabs.map(|slab| (slab.start, resident_bytes(slab))).collect();
+        let resident: usize = slabs.values().sum();
+        assert!(resident <= pool.live_bytes() + BUSY_IDLE_BYTES_MIN, "{resident} bytes are resident");
+        assert!(survivors.iter().all(|buffer| buffer.iter().all(|byte| *byte == 7)));
     }
 
     #[test]

@@ -484,6 +484,27 @@ pub(crate) unsafe fn unmap(start: *mut u8, bytes: usize) {
     unsafe { libc::munmap(start.cast(), bytes) };
 }
 
+/// Keeps the kernel from making new huge pages in a mapping of [`map_huge`].
+pub(crate) fn forbid_huge_pages(start: *mut u8, bytes: usize) {
+    // SAFETY: this advice changes no content.
+    unsafe { libc::madvise(start.cast(), bytes, libc::MADV_NOHUGEPAGE) };
+}
+
+/// The kernel's page size. Some ARM systems have 16 or 64 KiB.
+pub(crate) fn memory_page_bytes() -> usize {
+    // SAFETY: the call takes no pointer, and cannot fail for this name.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as usize }
+}
+
+/// Returns the whole pages of a part of a mapping to the kernel. Does nothing unless `start` begins a page.
+///
+/// # Safety
+/// `start` and `bytes` must describe memory that is no longer in use.
+pub(crate) unsafe fn discard(start: *mut u8, bytes: usize) {
+    // SAFETY: the caller guarantees that the memory is unused. The kernel would round the length up.
+    unsafe { libc::madvise(start.cast(), bytes - bytes % memory_page_bytes(), libc::MADV_DONTNEED) };
+}
+
 /// The soft and hard limit of a resource.
 pub(crate) fn limits(resource: libc::__rlimit_resource_t) -> Result<(u64, u64), Errno> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
