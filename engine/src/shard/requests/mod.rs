@@ -22,15 +22,7 @@ const COMMANDS_PER_TURN: usize = 4096;
 impl Shard {
     #[inline]
     pub(super) fn router(&mut self) -> RequestRouter<'_> {
-        RequestRouter {
-            options: &self.options,
-            node: &self.node,
-            stop: &self.stop,
-            state: &mut self.state,
-            network: &mut self.network,
-            siblings: &mut self.siblings,
-            clock: self.clock,
-        }
+        self.admin().router
     }
 
     #[inline]

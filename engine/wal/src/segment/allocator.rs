@@ -381,7 +381,7 @@ impl SegmentAllocator {
     }
 
     /// Whether no job pauses, and [`Self::set_pressure`] has been told these values.
-    pub(crate) fn may_rest(&self, pressure: Pressure) -> bool {
+    pub(crate) fn may_idle(&self, pressure: Pressure) -> bool {
         (self.running || self.job.is_none()) && self.pressure == pressure
     }
 

@@ -38,24 +38,24 @@ impl Wal {
         self.make_segments(io);
         self.read_for_scrubber(io);
         self.scrubber.write_headers(&mut self.core, io);
-        self.core.rest = if self.may_rest() { self.next_rest() } else { IdleLimits::default() };
+        self.core.idle_limits = if self.may_idle() { self.next_idle_limits() } else { IdleLimits::default() };
     }
 
     /// Whether no work waits for the next turn, or for a batch.
-    fn may_rest(&self) -> bool {
+    fn may_idle(&self) -> bool {
         let core = &self.core;
-        self.sorter.may_rest()
-            && self.checkpoints.may_rest()
-            && self.summaries.may_rest(core)
-            && self.scrubber.may_rest(&self.checkpoints)
-            && core.segments.may_rest(core.pressure())
-            && core.space.may_rest()
-            && core.turns.may_rest()
+        self.sorter.may_idle()
+            && self.checkpoints.may_idle()
+            && self.summaries.may_idle(core)
+            && self.scrubber.may_idle(&self.checkpoints)
+            && core.segments.may_idle(core.pressure())
+            && core.space.may_idle()
+            && core.turns.may_idle()
             && !core.open.has_surplus()
             && !reclaim::has_candidate(core, &self.checkpoints)
     }
 
-    fn next_rest(&self) -> IdleLimits {
+    fn next_idle_limits(&self) -> IdleLimits {
         let (core, lsn) = (&self.core, self.core.growing.lsn);
         let (idle_deadline, busy_deadline) = (self.timers(true), self.timers(false));
         let until = Monotonic::earliest([idle_deadline, self.checkpoints.due_at(core)]);
@@ -95,7 +95,7 @@ impl Wal {
             return Some(core.clock.now);
         }
         // Housekeeping follows the submission of the batch. A caller that holds the batch back would spin until then.
-        if core.failed || self.is_ready() && core.rest.is_over(core.clock.now) {
+        if core.failed || self.is_ready() && core.idle_limits.is_over(core.clock.now) {
             return None;
         }
         if idle && self.has_background() {
@@ -108,10 +108,16 @@ impl Wal {
     pub(super) fn check_rest(&mut self, io: &mut dyn Io, save: Option<&mut SaveCallback<'_>>) {
         let effects = |wal: &Wal| {
             let core = &wal.core;
-            (core.rest, core.operations.next_token(), core.events.len(), core.growing.bytes(), core.stats)
+            (
+                core.idle_limits,
+                core.operations.next_token(),
+                core.events.len(),
+                core.growing.bytes(),
+                core.stats,
+            )
         };
         let before = effects(self);
-        assert!(self.may_rest(), "new work ends the rest of housekeeping");
+        assert!(self.may_idle(), "new work ends the rest of housekeeping");
         self.keep_house(io, save);
         assert_eq!(effects(self), before, "skipped housekeeping has nothing to do");
     }

@@ -46,10 +46,10 @@ impl Wal {
     ) {
         let mut has_begun = false;
         self.core.clock = io.clock();
-        while !self.core.failed && self.core.clock.now < until && !(has_begun && self.checkpoints.may_rest())
+        while !self.core.failed && self.core.clock.now < until && !(has_begun && self.checkpoints.may_idle())
         {
             if self.core.growing.is_empty() {
-                if self.checkpoints.may_rest() {
+                if self.checkpoints.may_idle() {
                     while self.summaries.is_releasing() {
                         self.summaries.advance(&mut self.core, io);
                     }

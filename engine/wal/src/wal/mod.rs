@@ -124,7 +124,7 @@ impl Wal {
             }
             self.submit(io, 0);
         }
-        if self.core.rest.is_over(now) {
+        if self.core.idle_limits.is_over(now) {
             self.keep_house(io, save);
         } else if cfg!(debug_assertions) {
             self.check_rest(io, save);
@@ -351,7 +351,7 @@ impl Wal {
     /// Whether housekeeping does not rest, or events wait.
     #[inline]
     fn needs_attention(&self) -> bool {
-        self.core.rest.is_over(self.core.clock.now) || !self.core.events.is_empty()
+        self.core.idle_limits.is_over(self.core.clock.now) || !self.core.events.is_empty()
     }
 
     #[cold]
@@ -389,8 +389,8 @@ impl Wal {
             return self.find_deadline();
         }
         let deadline = match self.core.is_idle() {
-            true => Monotonic::earliest([self.marker_deadline(), self.core.rest.idle_deadline]),
-            false => self.core.rest.busy_deadline,
+            true => Monotonic::earliest([self.marker_deadline(), self.core.idle_limits.idle_deadline]),
+            false => self.core.idle_limits.busy_deadline,
         };
         debug_assert_eq!(deadline, self.find_deadline(), "a rest keeps the deadline");
         deadline

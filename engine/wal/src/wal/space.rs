@@ -61,7 +61,7 @@ impl SpaceLevel {
     }
 
     /// Whether neither time nor batches can change the disk's fullness.
-    pub(super) const fn may_rest(&self) -> bool {
+    pub(super) const fn may_idle(&self) -> bool {
         !self.full && !self.no_space
     }
 
@@ -176,14 +176,14 @@ impl Wal {
     /// Records the file system's space. The caller queries it every few seconds.
     pub fn note_space(&mut self, space: Space) {
         self.core.space.reported = Some(space);
-        self.core.rest.end();
+        self.core.idle_limits.end();
     }
 
     /// Refuses entries before `until`, because a batch found no space before this opening. Otherwise the WAL would fail
     /// and reopen again at once.
     pub fn refuse_entries_until(&mut self, until: Monotonic) {
         self.core.space.doubted_until = until;
-        self.core.rest.end();
+        self.core.idle_limits.end();
         self.update_fullness();
     }
 

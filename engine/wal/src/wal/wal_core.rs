@@ -62,7 +62,7 @@ pub(crate) struct WalCore {
     pub(super) operations: Operations,
     pub(super) space: SpaceLevel,
     pub(super) turns: BatchArbiter,
-    pub(super) rest: IdleLimits,
+    pub(super) idle_limits: IdleLimits,
     /// Whether a write or a sync failed. Nothing is reported after that.
     pub(super) failed: bool,
     /// Whether new entries wait for a pass.
@@ -90,7 +90,7 @@ impl BatchArbiter {
     }
 
     /// Whether nothing is left to arbitrate.
-    pub(super) const fn may_rest(&self) -> bool {
+    pub(super) const fn may_idle(&self) -> bool {
         !self.background && !self.crowded
     }
 
@@ -132,7 +132,7 @@ impl WalCore {
             operations: Operations::new(epoch),
             space: SpaceLevel::default(),
             turns: BatchArbiter::default(),
-            rest: IdleLimits::default(),
+            idle_limits: IdleLimits::default(),
             failed: false,
             holds_appends: false,
             checked_at: Some(clock.now),
@@ -159,7 +159,7 @@ impl WalCore {
     /// Ends the service. Nothing more is reported.
     pub(super) const fn stop(&mut self) {
         self.failed = true;
-        self.rest.end();
+        self.idle_limits.end();
     }
 
     /// Whether nothing waits for the disk.
@@ -179,7 +179,7 @@ impl WalCore {
     #[inline(always)]
     pub(super) fn note_work(&mut self, pending: &PendingOp) {
         if !matches!(pending, PendingOp::Batch(_)) {
-            self.rest.end();
+            self.idle_limits.end();
         }
         if let Some(cause) = pending.cause(self.segments.is_filling()) {
             self.slow.note(cause);
@@ -188,7 +188,7 @@ impl WalCore {
 
     /// Admits records other than new entries. They may make work for housekeeping.
     pub(super) fn admit(&mut self, class: RecordClass) -> Result<(), Busy> {
-        self.rest.end();
+        self.idle_limits.end();
         self.admit_class(class)
     }
 
@@ -316,7 +316,7 @@ impl WalCore {
 
     /// Moves on to the next segment, if it is ready.
     pub(super) fn roll(&mut self) -> bool {
-        self.rest.end();
+        self.idle_limits.end();
         let Some(next) = self.segments.roll() else { return false };
         let stored =
             self.stats.payload_bytes - std::mem::replace(&mut self.rolled_at, self.stats.payload_bytes);
@@ -366,7 +366,7 @@ impl WalCore {
     pub(super) fn advance(&mut self, frozen: &BatchExtent, pages: Vec<Bytes>) -> Op {
         self.turns.begun(false);
         self.link = frozen.link;
-        self.rest.note_batch(frozen.end());
+        self.idle_limits.note_batch(frozen.end());
         self.files.set_written(frozen.end());
         self.stats.batches += 1;
         self.stats.records += u64::from(frozen.records);

@@ -158,7 +158,7 @@ impl Checkpoints {
 
     /// Whether a checkpoint is due and the WAL is between two batches. `wanted` says whether the scrubber asks for one.
     pub(crate) fn is_due(&self, core: &WalCore, wanted: impl FnOnce() -> bool) -> bool {
-        if !self.may_rest() || core.failed || !core.growing.is_empty() {
+        if !self.may_idle() || core.failed || !core.growing.is_empty() {
             return false;
         }
         core.growing.lsn >= self.due_from(core)
@@ -167,7 +167,7 @@ impl Checkpoints {
     }
 
     /// Whether no checkpoint is under way.
-    pub(crate) const fn may_rest(&self) -> bool {
+    pub(crate) const fn may_idle(&self) -> bool {
         self.saving.is_none() && !self.is_encoding()
     }
 
@@ -193,7 +193,7 @@ impl Checkpoints {
     /// The time from which a checkpoint is due for the files that it would release, even if nothing is written.
     pub(crate) fn due_at(&self, core: &WalCore) -> Option<Monotonic> {
         let is_worth = || self.holds_more_than(core, 2 * RELEASE_PART * self.bytes());
-        let is_possible = core.options.steady && self.may_rest() && core.growing.lsn > self.saved_at;
+        let is_possible = core.options.steady && self.may_idle() && core.growing.lsn > self.saved_at;
         (is_possible && is_worth()).then(|| self.begun_at.after(RELEASE_EVERY))
     }
 

@@ -134,7 +134,7 @@ impl Summaries {
     }
 
     /// Whether no summary is under way or wanted.
-    pub(crate) fn may_rest(&self, core: &WalCore) -> bool {
+    pub(crate) fn may_idle(&self, core: &WalCore) -> bool {
         self.job.is_none() && Self::next_segment(core).is_none()
     }
 

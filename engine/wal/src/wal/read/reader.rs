@@ -225,7 +225,7 @@ impl WalReader {
 
     /// Plans the next step of a read from the current index.
     fn plan_read(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
-        cx.core.rest.end();
+        cx.core.idle_limits.end();
         job.shared = false;
         let Some(log) = cx.core.partitions.get(job.partition) else {
             return cx.answer(&job, Err(ReadError::NotHere { first: job.first, last: Position::ZERO }));

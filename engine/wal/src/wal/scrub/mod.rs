@@ -193,7 +193,7 @@ impl Scrubber {
     }
 
     /// Whether no finding waits for a write or a checkpoint.
-    pub(crate) fn may_rest(&self, checkpoints: &Checkpoints) -> bool {
+    pub(crate) fn may_idle(&self, checkpoints: &Checkpoints) -> bool {
         let is_written = self.readable.is_empty() && self.restate.is_empty() && self.headers.is_empty();
         is_written && self.behind <= checkpoints.replay_start() && !checkpoints.gave_up()
     }

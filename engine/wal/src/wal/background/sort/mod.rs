@@ -98,7 +98,7 @@ impl Sorter {
     }
 
     /// Whether no job is under way.
-    pub(crate) const fn may_rest(&self) -> bool {
+    pub(crate) const fn may_idle(&self) -> bool {
         self.job.is_none() && !self.has_let_go
     }
 
