@@ -21,6 +21,8 @@ use tidelog_types::{Index, Monotonic, Offset};
 pub(crate) const READS_WAITING_MAX: usize = 4096;
 /// The maximum number of a partition's reads that wait for an entry or for the state machine.
 pub(crate) const PARKED_MAX: usize = 16 << 10;
+/// Fewer parked reads are not searched for abandoned ones.
+const SWEPT_MIN: usize = 8;
 /// The maximum number of queries that an apply thread answers between two batches.
 const QUERIES_MAX: usize = 256;
 /// The number of unanswered queries that can be re-evaluated on each change without a pause.
@@ -111,8 +113,10 @@ struct ParkedReads {
     rests_until: Monotonic,
     /// Whether queries that could have an answer are delayed by `rests_until`.
     rests: bool,
-    /// The time of the last turn in which the list was full and was searched for abandoned reads.
+    /// The time of the last turn in which the list was searched for abandoned reads.
     swept: Monotonic,
+    /// The lowest number of reads since then.
+    fewest: usize,
 }
 
 impl ConstDefault for ParkedReads {
@@ -123,6 +127,7 @@ impl ConstDefault for ParkedReads {
         rests_until: Monotonic(0),
         rests: false,
         swept: Monotonic(0),
+        fewest: 0,
     };
 }
 
@@ -168,11 +173,14 @@ impl ReadQueue {
         Some(request)
     }
 
-    /// Returns whether another read may be parked. If the queue is full, first removes the reads that the program has
-    /// dropped.
+    /// Returns whether another read may be parked. If the queue has doubled or is full, first removes the reads that the
+    /// program has dropped. A program that waits for the first of many partitions drops one at each of the others.
     pub(super) fn make_room(&mut self, now: Monotonic) -> bool {
-        if self.parked() >= PARKED_MAX && std::mem::replace(&mut self.parked.swept, now) != now {
+        self.parked.fewest = self.parked.fewest.min(self.parked());
+        let limit = PARKED_MAX.min(2 * self.parked.fewest + SWEPT_MIN);
+        if self.parked() >= limit && std::mem::replace(&mut self.parked.swept, now) != now {
             self.forget(&|origin| !origin.is_awaited());
+            self.parked.fewest = self.parked();
         }
         self.parked() < PARKED_MAX
     }
@@ -325,6 +333,23 @@ mod tests {
         assert_eq!(queue.deadline(), Some(Monotonic(9)));
         queue.forget(&of(2));
         assert_eq!((queue.parked(), queue.deadline()), (0, None));
+    }
+
+    /// Regression: each fetch of a Kafka consumer left a read at every idle partition, until its deadline.
+    #[test]
+    fn dropped_reads_do_not_pile_up_at_an_idle_partition() {
+        let mut queue = ReadQueue::default();
+        queue.park(Condition::First, 5, read(1, 5, 999));
+        for now in 1..100 {
+            let (responder, _answer) = tidelog_api::backend::channel();
+            assert!(queue.make_room(Monotonic(now)) && queue.parked() < 2 + SWEPT_MIN);
+            queue.park(
+                Condition::First,
+                5,
+                PendingRead { origin: Origin::Local(responder), ..read(2, 5, 999) },
+            );
+        }
+        assert!(of(1)(&queue.pop(Condition::First, 5).unwrap().origin), "the awaited read stays");
     }
 
     #[test]
