@@ -46,7 +46,9 @@ impl Block {
     }
 
     /// Wraps a verified piece.
-    pub(crate) fn piece(bytes: Bytes) -> Block {
+    pub(crate) fn piece(bytes: &[u8]) -> Block {
+        // A slice of the read's buffer would keep all its pages, which the cache does not count.
+        let bytes = Bytes::copy_from_slice(bytes);
         Block::Piece(Arc::new(GroupedSpans { groups: summary_groups(&bytes).into(), bytes }))
     }
 

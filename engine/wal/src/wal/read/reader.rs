@@ -619,7 +619,7 @@ impl WalReader {
                 let from = (piece.lsn.0 - job.extent.0) as usize; // below a page
                 let record = data.get(from..).unwrap_or_default();
                 if let Some(payload) = verified_piece(record, cx.core.options.store, base, &piece) {
-                    self.summaries.insert(piece.lsn, Block::piece(data.slice_ref(payload)));
+                    self.summaries.insert(piece.lsn, Block::piece(payload));
                     return self.plan_read(cx, job);
                 }
                 match cx.core.partitions.get(job.partition).and_then(|log| log.find(job.first)) {
