@@ -278,8 +278,9 @@ configuration! {
         /// 0ms: leaderships stay where elections put them.
         balance_after: Duration = Node, Time(ms(0), YEARS), Given("1min");
 
-        /// With "on", a leader sends an entry only when its own disk has it. A power cut of all nodes then never leaves a
-        /// partition waiting for an operator. An append waits for two writes in a row, instead of one. Set it on all nodes.
+        /// With "on", a leader sends an entry only when its own disk has it. A power cut of all nodes then leaves no
+        /// partition of three or more voters waiting for an operator. An append waits for two writes in a row, instead of one.
+        /// Set it on all nodes.
         leader_first: Switch = Node, Switch, Given("off");
 
         /// With "on", leaders answer reads at level lease from their own state, without asking the other nodes first.
