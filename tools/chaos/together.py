@@ -126,7 +126,7 @@ class Usage:
             values, quarter = [value for _, value in nodes[SURVIVOR]], len(nodes[SURVIVOR]) // 4
             before, last = statistics.median(values[-2 * quarter : -quarter]), statistics.median(values[-quarter:])
             say(f'{name} of node {SURVIVOR}: {before} in the third quarter, {last} in the last')
-            require(not must_level or last <= 1.15 * before, 'a resource does not level off', name)
+            require(not must_level or last <= (1.05 if name == 'resident MiB' else 1.15) * before, 'a resource does not level off', name)
 
 
 async def together(rig, seconds=300, plot=''):
