@@ -14,6 +14,14 @@ const VERSIONS_MAX: usize = 8;
 
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
+/// A hash of written bytes, for the trace. Most are the zeros of new segments, and valgrind is slow at checksums.
+pub(crate) fn trace_hash(data: &[bytes::Bytes]) -> u32 {
+    data.iter().fold(0, |crc, piece| match piece.chunks(PAGE_BYTES).all(|page| page == ZEROS) {
+        true => crc32c::crc32c_append(crc, &piece.len().to_le_bytes()),
+        false => crc32c::crc32c_append(crc, piece),
+    })
+}
+
 #[derive(Clone, Debug)]
 enum PageContent {
     Zero,

@@ -9,11 +9,10 @@ use crate::network::Body;
 use crate::node::{
     CrashPoint, DiskOp, DiskWork, InFlight, Node, NodeEvent, OpenFile, Process, WriteShape, cancelled, failed,
 };
-use crate::page::SECTOR_BYTES;
+use crate::page::{SECTOR_BYTES, trace_hash};
 use crate::random::Random;
 use crate::trace::Trace;
 use crate::world::SimEvent;
-use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_io::{Completion, FileId, IoErrorKind, IoTag, Op, OpenMode, Output, Wait};
 use tidelog_types::Clock;
@@ -261,14 +260,13 @@ impl WorldState {
     }
 
     fn note_submission(&mut self, at: u64, id: u64, tag: IoTag, op: &Op) {
-        let crc = |data: &[Bytes]| data.iter().fold(0, |crc, piece| crc32c::crc32c_append(crc, piece));
         let path = |p: &std::path::Path| u64::from(crc32c::crc32c(p.as_os_str().as_encoded_bytes()));
         let (what, a, b, c): (&str, u64, u64, u64) = match op {
             Op::Open { path: p, mode } => ("open", path(p), *mode as u64, 0),
             Op::CloseFile { file } => ("close file", file.0, 0, 0),
-            Op::Write { file, offset, data } => ("write", file.0, *offset, u64::from(crc(data))),
+            Op::Write { file, offset, data } => ("write", file.0, *offset, u64::from(trace_hash(data))),
             Op::WriteDurable { file, offset, data } => {
-                ("write durable", file.0, *offset, u64::from(crc(data)))
+                ("write durable", file.0, *offset, u64::from(trace_hash(data)))
             }
             Op::Sync { file } => ("sync", file.0, 0, 0),
             Op::Allocate { file, bytes, .. } => ("allocate", file.0, *bytes, 0),
@@ -284,7 +282,7 @@ impl WorldState {
             Op::Accept { listener } => ("accept", listener.0, 0, 0),
             Op::Connect { address } => ("connect", u64::from(address.port()), 0, 0),
             Op::Send { conn, data } | Op::SendQuietly { conn, data } => {
-                ("send", conn.0, crate::file::total(data), u64::from(crc(data)))
+                ("send", conn.0, crate::file::total(data), u64::from(trace_hash(data)))
             }
             Op::Recv { conn, buffer } => ("receive", conn.0, buffer.free() as u64, 0),
             Op::Close { conn } => ("close", conn.0, 0, 0),
