@@ -280,7 +280,7 @@ fn read(args: Args) -> Result<Exit, Failure> {
     {
         return Err(Failure::usage(format!("--from {} is behind --to {to}", from.offset)));
     }
-    let client = args.cluster.connect()?;
+    let client = args.cluster.connect()?.with_timeout(args.timeout);
     let found = args.records.partition.find(&client.cluster(), args.timeout)?;
     let target = args.node.map_or(Target::Leader, |n| Target::Node(NodeId(n)));
     let from = args.start.resolve(&found.partition.at(target.clone()).within(args.timeout), level);

@@ -57,7 +57,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 }
 
 fn follow(args: &Args) -> Result<Exit, Failure> {
-    let client = args.cluster.connect()?;
+    let client = args.cluster.connect()?.with_timeout(args.timeout);
     let target = args.node.map_or(Target::Leader, |node| Target::Node(NodeId(node)));
     let found = args.records.partition.find(&client.cluster(), args.timeout)?;
     let partition = found.partition.at(target).within(args.timeout);

@@ -59,3 +59,15 @@ fn a_snapshot_that_does_not_come() {
         assert!(said.stdout.contains(part), "{part:?} is not in {said:?}");
     }
 }
+
+/// Regression: the log was opened with the client's default time-out of 5 s.
+#[test]
+fn the_time_out_of_a_reader_also_holds_for_opening_its_log() {
+    for command in ["read", "tail"] {
+        let said =
+            tidelog(&[command, "--cluster", &free_address().to_string(), "--log", "a", "--timeout", "6s"]);
+        let granted =
+            said.stderr.split_once("it had ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+        assert!(said.code == 1 && granted > Some(5000), "{said:?}");
+    }
+}
