@@ -2,10 +2,12 @@
 //!
 //! [`Admin`] gives the orders and watches them. This file adds the flags, the dry runs and the advice.
 
+use super::partitions::log_names;
 use super::partitions::said;
 use super::target::NodeOrHost;
 use super::{LOOK, MembersClient, MoveOptionArgs, forecast, nodes_of};
 use crate::commands::config::{FIRST_PORT, PORTS_APART};
+use crate::commands::log::named;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{about, count};
@@ -88,8 +90,11 @@ impl<'a> OrderWatch<'a> {
         )
     }
 
-    /// Fails if the node has the only replica of a partition.
-    fn expect_other_replicas(&self, node: NodeId) -> Result<(), Failure> {
+    /// Fails if the node has the only replica of a partition, and does not serve by `statuses`.
+    fn expect_other_replicas(&self, statuses: &[NodeStatus], node: NodeId) -> Result<(), Failure> {
+        if statuses.iter().any(|it| it.node == node && it.waiting.is_empty()) {
+            return Ok(());
+        }
         let partitions = loop {
             match self.cluster.client.consistent_core().partitions().wait() {
                 Ok(partitions) => break partitions,
@@ -101,8 +106,13 @@ impl<'a> OrderWatch<'a> {
             }
         };
         let Some(only) = partitions.iter().find(|it| it.members.voters == [node]) else { return Ok(()) };
-        Err(Failure::failed(format!("the old directory of node {node} has the only full replica of partition {}", only.partition))
-            .advise("start the node on that directory, if it still exists. With --force, all nodes refuse it for good"))
+        let log = log_names(self.cluster).remove(&only.log).unwrap_or_default();
+        let only = named(only.partition.get(), &log, only.number);
+        let advice = format!(
+            "start the node on that directory, if it still exists. Otherwise give the log up with `tidelog log delete --force`. After `tidelog member replace {node} --force`, all nodes refuse that directory for good"
+        );
+        Err(Failure::failed(format!("the old directory of node {node} has the only full replica of {only}"))
+            .advise(advice))
     }
 
     /// The statuses of the nodes that answer, as soon as there is one.
@@ -216,6 +226,11 @@ pub(super) fn add(args: &AddArgs) -> Result<Exit, Failure> {
         (Some(host), _) => nodes_at(&cluster, host, given)?,
         (None, node) => vec![(node, address_of(&cluster, &known, node, given)?)],
     };
+    let members = cluster.members()?;
+    // After a recovery of the core, a lost node is no member, and its admission replaces its directory.
+    for (node, _) in nodes.iter().filter(|(node, _)| !members.contains(&node.get())) {
+        watch.expect_other_replicas(&known, *node)?;
+    }
     if args.how.dry_run {
         return forecast::show(
             &cluster,
@@ -223,7 +238,6 @@ pub(super) fn add(args: &AddArgs) -> Result<Exit, Failure> {
             nodes.into_iter().flat_map(|node| admission(&cluster, node, false)),
         );
     }
-    let members = cluster.members()?;
     for (node, address) in nodes {
         let progress = watch.admin(|_| {}).add(node, address).wait().map_err(failure)?;
         let state =
@@ -243,8 +257,8 @@ pub(super) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
     let watch = OrderWatch::new(&cluster, args.how.timeout);
     let nodes = watch.nodes()?;
     let address = address_of(&cluster, &nodes, node, args.address.as_ref())?;
-    if !args.force && !nodes.iter().any(|it| it.node == node && it.waiting.is_empty()) {
-        watch.expect_other_replicas(node)?;
+    if !args.force {
+        watch.expect_other_replicas(&nodes, node)?;
     }
     if args.how.dry_run {
         if cluster.client.consistent_core().progress(node).wait().map_err(failure)?.holds == 0 {

@@ -359,7 +359,7 @@ fn full_nodes(cluster: &MembersClient<'_>) -> Result<Nodes, Failure> {
 type LogNames = BTreeMap<LogId, String>;
 
 /// Returns the names of the logs. They are only for the reader, so the command goes on without them.
-fn log_names(cluster: &MembersClient<'_>) -> LogNames {
+pub(super) fn log_names(cluster: &MembersClient<'_>) -> LogNames {
     let logs = cluster.client.cluster().list_logs().wait_timeout(COPY_TIMEOUT).unwrap_or_default();
     logs.into_iter().map(|log| (log.id, log.name)).collect()
 }

@@ -416,9 +416,9 @@ fn outcome_text(p: &PartitionPlan) -> String {
         RecoveryOutlook::Waits => format!(
             "it has no leader, and a majority of the voters {voters} answers. It can elect one by itself. If it has none after ten election time-outs, see `tidelog status`, and ask for the plan again"
         ),
-        RecoveryOutlook::Gone => {
-            String::from("no node that answers has a replica. Nothing can be recovered unless one comes back")
-        }
+        RecoveryOutlook::Gone => String::from(
+            "no node that answers has a replica. Nothing can be recovered unless one comes back. With the consistent core running, `tidelog partition list` names its log, and `tidelog log delete --force` gives that up",
+        ),
         RecoveryOutlook::Damaged => format!(
             "every log that is left has lost committed entries{damaged}. No recovery drops those. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
         ),
