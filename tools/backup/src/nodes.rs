@@ -62,6 +62,19 @@ impl Nodes {
         monotonic_ms(&self.client).saturating_add(self.lead_ms).max(0).cast_unsigned()
     }
 
+    /// Returns the members of the consistent core, by its newest replica.
+    pub(crate) async fn members(&self) -> Result<Vec<NodeId>> {
+        let asked = self.up.keys().map(async |node| {
+            self.client
+                .status_from(Target::Node(*node), PartitionId::CORE)
+                .await
+                .map_err(Error::of("the cluster"))
+        });
+        let cores = each(REQUESTS_MAX, asked).await?.into_iter().flat_map(|status| status.partitions);
+        let core = cores.max_by_key(|core| (core.generation, core.high_water));
+        Ok(core.map(|core| [core.voters, core.outgoing, core.learners].concat()).unwrap_or_default())
+    }
+
     pub(crate) fn cluster_name(&self) -> String {
         self.up.values().map(|status| status.cluster_name.clone()).max().unwrap_or_default()
     }

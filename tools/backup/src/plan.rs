@@ -5,7 +5,7 @@
 
 use crate::chain::Chains;
 use crate::file::{BackupFile, Chunk, Link};
-use crate::manifest::{BackupKind, Manifest, SavedCore, SavedLog, SavedPartition, SavedState};
+use crate::manifest::{BackupKind, ERAS_SKIPPED, Manifest, SavedCore, SavedLog, SavedPartition, SavedState};
 use crate::sequence::Sequence;
 use crate::{COPIES_MAX, Error, Result, Store, each, needs};
 use bytes::Bytes;
@@ -399,7 +399,12 @@ impl Planner<'_> {
             cursors.truncate(tidelog_types::limits::CURSORS_MAX);
             plan.saved.state = state;
         }
-        Ok(PartitionPlan { gap, ..plan })
+        // Records that were appended after the base, and lost before the next backup, leave no trace but a new era. A
+        // partition that a restore has created since the base has skipped more of them.
+        let eras = saved.bounds.era.0.saturating_sub(then.bounds.era.0);
+        let is_recovered = eras > 0 && (before.is_some() || eras < ERAS_SKIPPED);
+        let doubt = "was recovered between the backups before and after that time, and may have lost records";
+        Ok(PartitionPlan { gap: gap.or(is_recovered.then(|| doubt.into())), ..plan })
     }
 
     /// Whether the chunks of a plan continue the history of the base.

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use tidelog_client::Client;
 use tidelog_client::errors::LogRefusal;
 use tidelog_metadata::{AccountChange, Command, Core, Outcome, PlacementNode};
-use tidelog_types::{Control, Import, Index, NodeId, Offset, Position};
+use tidelog_types::{Control, Era, Import, Index, NodeId, Offset, Position};
 
 /// The space of a node for a restore.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -40,9 +40,15 @@ impl Rehearsal {
     /// Lowers the plan's replicas to the number of hosts. A client that the cluster has revoked loses its grants in the plan.
     pub(crate) async fn run(client: &Client, nodes: &Nodes, plan: &mut Plan) -> Result<Rehearsal> {
         let (core, taken) = RemotePartition::core(client).read_core().await?;
-        let all = core.map().nodes().iter().map(|(node, _)| node).chain(nodes.up.keys().copied());
+        let all = match taken.generation.era() {
+            Era(0) => {
+                core.map().nodes().iter().map(|(node, _)| node).chain(nodes.up.keys().copied()).collect()
+            }
+            // A recovered core still has the lost nodes in its map, but places nothing there.
+            _ => nodes.members().await?,
+        };
         let sites = BTreeMap::from_iter(
-            all.map(|node| (node, PlacementNode { is_up: nodes.up.contains_key(&node) })),
+            all.into_iter().map(|node| (node, PlacementNode { is_up: nodes.up.contains_key(&node) })),
         );
         let mut rehearsal = Rehearsal { core, at: Position::new(Index(1), taken.generation) };
         rehearsal.apply(&Command::Draw(1))?;

@@ -437,7 +437,9 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
 
 fn restore_words(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreOutcome) -> String {
     if restored.was_restored {
-        return format!("backup {backup} was restored here before: no record and no key was written again");
+        return format!(
+            "backup {backup} was restored here before: no record and no key was written again. `tidelog log list` shows the logs that still need --resume-retention"
+        );
     }
     let logs = restored.logs.iter().map(|log| {
         let (name, records, replicas) =

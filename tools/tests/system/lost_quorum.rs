@@ -157,3 +157,50 @@ fn a_partition_without_any_replica_does_not_keep_a_node_from_being_replaced() {
     cluster.node(lost[0]).wait_ready();
     cluster.stop();
 }
+
+/// Regression: a restore counted the lost nodes, and was silent about lost records. `member add` gave up an only replica.
+#[test]
+fn restores_and_admissions_know_what_a_recovery_has_lost() {
+    let (mut cluster, dir) = (Cluster::start(&Shape::default()), tempfile::tempdir().unwrap());
+    let destination = dir.path().to_str().unwrap();
+    let run = |cluster: &Cluster, line: &str| {
+        cluster.command(&Vec::from_iter(
+            line.split(' ').map(|word| if word == "DEST" { destination } else { word }),
+        ))
+    };
+    cluster.append_all("kept\n", &[]);
+    run(&cluster, "backup create --to DEST").succeeded();
+    run(&cluster, "log create solo --replicas 1 --partitions 3").succeeded();
+    wait_for("the catalog on node 1", || {
+        let [first, others @ ..] = [1, 2, 3].map(|node| cluster.partition(node, CORE)?["durable"].as_u64());
+        (first.is_some() && others == [first; 2]).then_some(())
+    });
+    cluster.take(1).kill();
+    cluster.append_all("lost\n", &[]);
+    let until = run(&cluster, "read --last 1").json()[0]["timestamp_ms"].clone();
+    cluster.wipe(2);
+    cluster.wipe(3);
+    cluster.begin(1);
+    let plan = wait_for("a plan", || {
+        let lines = run(&cluster, "recover plan").json();
+        let is_settled = lines.iter().all(|line| line["outcome"] != "waits");
+        Some(lines.first().filter(|_| is_settled)?["plan"].as_str()?.to_owned())
+    });
+    run(&cluster, &format!("recover apply --lost 2,3 --plan {plan}"))
+        .refused(1, &["does not recover partition"]);
+
+    let places = run(&cluster, "partition list").json();
+    let node =
+        (2..=3).find(|node| places.iter().any(|it| it["voters"] == json!([node]))).expect("solo is spread");
+    cluster.begin_joining(node);
+    run(&cluster, &format!("member add {node} --address {}", cluster.address(node)))
+        .refused(1, &["the only full replica of", "solo"]);
+    run(&cluster, "log delete solo --force").succeeded();
+
+    run(&cluster, "backup create --to DEST").succeeded();
+    let restore = format!("restore --from DEST --log default --as copy --until @{until}");
+    run(&cluster, &restore).refused(1, &["was recovered between the backups"]);
+    let restored = run(&cluster, &format!("{restore} --allow-gaps"));
+    assert_eq!(restored.code, 0, "{restored:?}");
+    assert_eq!(restored.json()[0]["logs"][0]["replicas"], 1);
+}
