@@ -394,6 +394,24 @@ fn damage_to_a_sorted_file_or_a_summary_is_found_and_repaired() {
     }
 }
 
+/// Seed 7610198: an idle WAL found no checkpoint worth its cost, so each opening went back to the damaged file.
+#[test]
+fn a_damaged_file_goes_although_it_is_small_beside_a_checkpoint() {
+    let mut bare = after_a_pass(1);
+    bare.write(8..2000);
+    (bare.options.scrub_rate, bare.options.scrub_every) = (64 << 20, Duration::from_secs(2));
+    bare.open().unwrap();
+    bare.rest(10);
+    let file = largest_sorted(&bare);
+    damage_summary(&mut bare, &file);
+    bare.rest(6);
+    assert!(!bare.files(".sorted").contains(&file), "{:?}", bare.stats());
+    let checkpoints = bare.stats().checkpoints;
+    bare.rest(3);
+    assert_eq!(bare.stats().checkpoints, checkpoints, "the WAL is idle again");
+    bare.crash_and_check();
+}
+
 #[test]
 fn no_unlisted_file_is_removed_while_a_listed_one_is_missing() {
     let mut bare = after_a_pass(1);

@@ -13,6 +13,7 @@ use crate::batch::layout::{RecordClass, RecordShape};
 use crate::format::{CheckpointEnd, ChunkPlace, Span};
 use crate::options::CHECKPOINT_SHARE;
 use crate::segment::allocator::Segment;
+use crate::segment::contents::Health;
 use crate::state::checkpoint::{self, CheckpointEncoder, StoredCheckpoint};
 use crate::wal::operations::PendingOp;
 use crate::wal::wal_core::WalCore;
@@ -192,7 +193,12 @@ impl Checkpoints {
 
     /// The time from which a checkpoint is due for the files that it would release, even if nothing is written.
     pub(crate) fn due_at(&self, core: &WalCore) -> Option<Monotonic> {
-        let is_worth = || self.holds_more_than(core, 2 * RELEASE_PART * self.bytes());
+        let is_worth = || {
+            // Until then an opening would go back to a damaged file, however small that is.
+            let mut held = core.unused_files().filter(|(_, file)| file.needed_until > self.replay_start());
+            self.holds_more_than(core, 2 * RELEASE_PART * self.bytes())
+                || held.any(|(_, file)| file.contents.health != Health::Whole)
+        };
         let is_possible = core.options.steady && self.may_idle() && core.growing.lsn > self.saved_at;
         (is_possible && is_worth()).then(|| self.begun_at.after(RELEASE_EVERY))
     }
