@@ -25,13 +25,20 @@ pub(crate) struct TailChecker {
     /// The end of the records that were acknowledged when the tail began.
     acknowledged: u64,
     caught_up: bool,
+    has_delivered: bool,
 }
 
 impl TailChecker {
     /// Creates the checker of a tail that starts at `from`.
     pub(crate) fn from(partition: u64, from: Start, checkers: &Checkers) -> TailChecker {
         let next = if let Start::At(at) = from { Some(at.offset.0) } else { None };
-        TailChecker { partition, next, acknowledged: checkers.history.end(partition), caught_up: false }
+        TailChecker {
+            partition,
+            next,
+            acknowledged: checkers.history.end(partition),
+            caught_up: false,
+            has_delivered: false,
+        }
     }
 
     /// Checks one item of the tail. Returns whether it was a record.
@@ -48,7 +55,7 @@ impl TailChecker {
                 let offset = record.offset.0;
                 ensure(14, next.is_none_or(|next| next == offset), || format!("{} gave {offset}", here()))?;
                 commits.delivered(partition, &record)?;
-                self.next = Some(offset + 1);
+                (self.next, self.has_delivered) = (Some(offset + 1), true);
                 return Ok(true);
             }
             Ok(TailEvent::CaughtUp { end }) => {
@@ -75,6 +82,12 @@ impl TailChecker {
                 ensure(14, first.0 >= next.unwrap_or(0), || format!("{} was sent back to {first}", here()))?;
                 history.begins_at(partition, first.0, commits)?;
                 self.next = Some(first.0);
+            }
+            // Seed 7610407: the tail began beyond the end, when no leader could say so, and a recovery followed.
+            Err(TailError::Diverged { next: end })
+                if !self.has_delivered && !self.caught_up && end.0 >= acknowledged && next > Some(end.0) =>
+            {
+                self.next = Some(end.0);
             }
             Err(TailError::Diverged { next }) => {
                 return broken(

@@ -124,7 +124,7 @@ pub(crate) struct Profile {
     /// The WAL's budget for unsorted segments.
     pub(crate) log_bytes_target: u64,
     /// Whether a cluster with state machines and changing members takes new nodes, although snapshots shorten its logs.
-    takes_nodes_despite_snapshots: bool,
+    pub(crate) takes_nodes_despite_snapshots: bool,
     /// Whether the members of partitions change.
     pub(crate) moves: bool,
     /// A node that joins after the faults. It is not in `nodes` until then.

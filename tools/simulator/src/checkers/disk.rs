@@ -89,6 +89,8 @@ pub(crate) struct DiskChecker {
     pub(crate) sorted: SortedFiles,
     /// The batches that the simulator has damaged.
     pub(super) damaged: BTreeSet<u64>,
+    /// The epoch and the end of the last durable batch of each segment, by its position. Segments differ in length.
+    segment_ends: BTreeMap<u64, (u64, u64)>,
     /// The positions of released files that have not been checked yet.
     given_up: Vec<(u64, RemovalPhase)>,
     /// The number of completed openings.
@@ -180,18 +182,13 @@ impl DiskChecker {
     ///
     /// A segment released by a running WAL is checked at once. A segment removed by an opening may be the leftover of
     /// an unfinished opening. That is known only when this opening completes, and it may have reused the position.
-    pub(crate) fn judge_given_up(
-        &mut self,
-        epoch: u64,
-        files: impl Fn() -> Vec<(String, u64)>,
-        bytes: u64,
-    ) -> Verdict {
+    pub(crate) fn judge_given_up(&mut self, epoch: u64, files: impl Fn() -> Vec<(String, u64)>) -> Verdict {
         let opened = self.before.is_none() && self.epoch == epoch;
         for (base, by) in std::mem::take(&mut self.given_up) {
             let bases: Vec<u64> =
                 files().iter().filter_map(|(path, _)| platter::segment_base(path)).collect();
-            // The first segments may be shorter than `bytes`.
-            let end = bases.iter().copied().filter(|next| *next > base).fold(base + bytes, u64::min);
+            let written = self.segment_ends.get(&base).map_or(base, |(_, end)| *end);
+            let end = bases.iter().copied().filter(|next| *next > base).fold(written, u64::min);
             match by {
                 RemovalPhase::Running if base >= platter::SORTED_FROM => self.released_sorted(base)?,
                 RemovalPhase::Running => self.released(base..end)?,
@@ -276,6 +273,12 @@ impl DiskChecker {
     /// Returns the vote that was ever durable in a generation. 0 stands for a hard state without a vote.
     pub(crate) fn vote(&self, partition: u64, generation: u64) -> Option<u64> {
         self.votes.get(&(partition, generation)).copied()
+    }
+
+    /// Notes that a durable batch lies in the segment at `base`.
+    pub(crate) fn note_segment(&mut self, base: u64, batch: &Batch) {
+        let end = self.segment_ends.entry(base).or_default();
+        *end = (batch.epoch, batch.end).max(*end);
     }
 
     /// Applies a batch that became durable. `prev_epoch_end` comes from its segment's header.
@@ -693,6 +696,24 @@ mod tests {
         log.disk.damaged.insert(repair);
         log.disk.released(repair..log.at).unwrap();
         assert_eq!(number(log.disk.released(0..repair)), 10);
+    }
+
+    /// Seed 7610115: a short segment was taken to reach into the next one, whose file was missing.
+    #[test]
+    fn a_released_segment_ends_with_its_own_batches() {
+        let mut log = Log::new();
+        let [empty, live] = [record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)].map(|record| {
+            let (base, batch) = (log.at, log.batch(false, vec![record]));
+            log.disk.note_segment(base, &batch);
+            log.disk.durable(batch, 0, &mut log.contents).unwrap();
+            base
+        });
+        let mut release = |base| {
+            log.disk.given_up(vec![(base, RemovalPhase::Running)]);
+            log.disk.judge_given_up(1, Vec::new)
+        };
+        release(empty).unwrap();
+        assert_eq!(number(release(live)), 10);
     }
 
     #[test]

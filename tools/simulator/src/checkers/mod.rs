@@ -90,7 +90,6 @@ pub(crate) struct Checkers {
     pub(crate) catalog: CatalogChecker,
     /// The partitions of which each node had a replica after its last turn.
     hosted: BTreeMap<u64, Vec<u64>>,
-    segment_bytes: u64,
     uncommitted_max: u64,
     /// Bytes of buffers that a node may hold.
     memory_max: usize,
@@ -142,7 +141,6 @@ impl Checkers {
             world: world.clone(),
             catalog: CatalogChecker::new(profile.partitions),
             hosted: BTreeMap::new(),
-            segment_bytes: profile.segment_bytes(),
             sizes: Sizes::new(profile),
             uncommitted_max: profile.uncommitted_entries_max() + tidelog_consensus::SPARE_ENTRIES,
             memory_max: profile.memory_max(),
@@ -348,7 +346,6 @@ impl Checkers {
             }
         }
         self.read_disk(id)?;
-        let segment_bytes = self.segment_bytes;
         let hosted: Vec<u64> = node.process.iter().flat_map(Process::partitions).collect();
         let Checkers {
             catalog, disks, commits, elections, asleep, kept, decided, alone, world, history, ..
@@ -369,7 +366,7 @@ impl Checkers {
             }
             disk.given_up(node.take_released(shard));
             let epoch = node.run_id_of(shard).1;
-            disk.judge_given_up(epoch, || platter::files_of(world, id, shard), segment_bytes)?;
+            disk.judge_given_up(epoch, || platter::files_of(world, id, shard))?;
         }
         if let Some(process) = &node.process {
             for &partition in &hosted {
@@ -456,9 +453,7 @@ impl Checkers {
             {
                 disk.sorted.synced(position, path);
             }
-            if platter::segment_base(&range.path).is_none() {
-                continue;
-            }
+            let Some(base) = platter::segment_base(&range.path) else { continue };
             // The bytes are not durable while the file's name may still be lost.
             let Some(bytes) = self.world.durable_range(id, &range.path, range.offset, range.len) else {
                 continue;
@@ -495,6 +490,7 @@ impl Checkers {
                         // A lying member may give two nodes different entries with the same index and generation.
                         let mut own = Contents::default();
                         let contents = if self.alone.is_some() { &mut own } else { self.commits.contents() };
+                        disk.note_segment(base, &batch);
                         disk.durable(batch, prev_epoch_end, contents)?;
                     }
                 }

@@ -86,7 +86,14 @@ impl Run {
     pub(super) fn join_again(&mut self) -> Verdict {
         let nodes = self.profile.nodes.clone();
         let can_spare = self.profile.takes_new_nodes() && nodes.len() > self.profile.replication;
-        let Some(&id) = self.random.pick(&nodes).filter(|_| can_spare) else { return Ok(()) };
+        // A node with a copy of a state stays while only plain nodes could take its place.
+        let plain = Vec::from_iter(nodes.iter().copied().filter(|id| self.profile.states.is_plain(*id)));
+        let spare = if plain.is_empty() || nodes.len() - plain.len() > self.profile.replication {
+            &nodes
+        } else {
+            &plain
+        };
+        let Some(&id) = self.random.pick(spare).filter(|_| can_spare) else { return Ok(()) };
         let mut catch_up = CatchUpDeadline::new(self);
         while !self.leading_map().is_some_and(|map| map.is_gone(NodeId(id))) {
             ensure(39, catch_up.lasts(self, &nodes), || {
@@ -106,5 +113,22 @@ impl Run {
         *self.dealt.entry("members: a node id joined again").or_insert(0) += 1;
         self.settle_statements()?;
         self.progress()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Seed 7610033: the trial removed a node whose state no other node could take.
+    #[test]
+    fn the_node_that_joins_again_has_no_needed_copy_of_a_state() {
+        let mut run = Run::calmed(1, |profile| {
+            (profile.machines, profile.joined_node, profile.states.plain_from) = (true, Some(4), Some(4));
+            (profile.moves, profile.takes_nodes_despite_snapshots) = (true, true);
+        });
+        run.add_a_node().unwrap();
+        run.join_again().unwrap();
+        assert_eq!(run.dealt["members: a node id joined again"], 1);
     }
 }
