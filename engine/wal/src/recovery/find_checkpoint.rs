@@ -55,12 +55,16 @@ pub(crate) fn search(
     let mut search = CheckpointSearch::default();
     let mut tried = BTreeSet::new();
     let mut named = BTreeSet::new();
-    if let Some(newest) = newest_written(disk, names)? {
-        gather(disk, newest, GAP_MAX, &mut named)?;
-        search.attempt_all(disk, names, store, &named, &mut tried)?;
-        if search.loaded.is_some() {
-            return Ok(search);
+    // A segment whose first batch is damaged is still written. The checkpoints that an earlier one names may need files
+    // that are gone.
+    for name in names.iter().rev() {
+        if gather(disk, name, GAP_MAX, &mut named)? {
+            break;
         }
+    }
+    search.attempt_all(disk, names, store, &named, &mut tried)?;
+    if search.loaded.is_some() {
+        return Ok(search);
     }
     let mut written = 0;
     for name in names.iter().rev() {
@@ -119,25 +123,6 @@ impl CheckpointSearch {
             (error, _) => error,
         }
     }
-}
-
-/// The newest segment that begins with a batch.
-fn newest_written<'n>(
-    disk: &mut BlockingDisk<'_>,
-    names: &'n [NamedSegment],
-) -> Result<Option<&'n NamedSegment>, OpenError> {
-    for name in names.iter().rev() {
-        let header = read_header(disk, name)?;
-        let (file, bytes) = disk.open(&name.path, OpenMode::Read)?;
-        let mut window = ReadAhead::new(file, bytes);
-        let start = header.start();
-        let found = BatchHeader::decode(window.view(disk, start.0 - header.base.0, PAGE_BYTES)?);
-        disk.close(file)?;
-        if found.is_ok_and(|batch| belongs(&batch, &header, start).is_ok()) {
-            return Ok(Some(name));
-        }
-    }
-    Ok(None)
 }
 
 /// Collects the checkpoints that a segment's batches name, until `gap` bytes pass without a batch. Returns whether the

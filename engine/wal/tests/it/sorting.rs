@@ -4,6 +4,7 @@ use crate::common::{Bare, MOMENTS, NODE, Naming, seeds};
 use std::time::Duration;
 use tidelog_sim::{DiskFault, Random};
 use tidelog_types::PartitionId;
+use tidelog_wal::format::BATCHES_START;
 use tidelog_wal::{BatchDefect, Options, WalBusyReason};
 
 const SMALL: u64 = 256 << 10;
@@ -226,6 +227,24 @@ fn a_source_outlives_both_checkpoints_that_need_it() {
         bare.files(".wal").into_iter().rfind(|path| *path <= format!("/data/wal/{:016x}.wal", newest.0));
     assert!(bare.world.flip(NODE, segment.unwrap(), newest.0 % SMALL + 200));
     assert_eq!(bare.open().unwrap().bad_checkpoints.len(), 1);
+    bare.check();
+}
+
+/// Seed 7610707: the opening took the newest segment for blank, and began with a checkpoint whose files were gone.
+#[test]
+fn a_damaged_first_batch_does_not_hide_the_newest_checkpoints() {
+    let options = Options { log_bytes_target: u64::MAX, ..Bare::options(SMALL) };
+    let mut bare = Bare::new(1, options, |_, _| 30_000);
+    // The first segments stay, with their checkpoints. All others but the newest are reclaimed.
+    (0..40).for_each(|_| bare.write([0]));
+    (0..40).for_each(|_| bare.write([1]));
+    bare.open().unwrap();
+    bare.trim(1, 41);
+    bare.rest(10);
+    let newest = bare.verify().checkpoint.unwrap();
+    let segment = format!("/data/wal/{:016x}.wal", newest.0 - newest.0 % SMALL);
+    assert!(bare.world.flip(NODE, segment, BATCHES_START + 20));
+    assert_eq!(bare.open().unwrap().checkpoint, Some(newest));
     bare.check();
 }
 
