@@ -58,6 +58,9 @@ pub enum TailError {
     },
     /// The log has lost its end in a recovery. The records from `next` on that this tail has returned are not in it.
     /// The next poll continues at `next`.
+    ///
+    /// A tail that begins at an offset without an era, and finds no leader, assumes the era of its replica. It also gets
+    /// this error if that replica has missed a recovery. Begin at a saved [`Tail::position`] to avoid that.
     #[error(
         "the tail's position is not from this log's history: its era is wrong, or the log has lost records in a recovery or a restore. The tail goes on at offset {next}"
     )]

@@ -25,7 +25,8 @@ pub(crate) struct TailChecker {
     /// The end of the records that were acknowledged when the tail began.
     acknowledged: u64,
     caught_up: bool,
-    has_delivered: bool,
+    /// Whether the tail began at a bare offset, and has given no record.
+    lacks_era: bool,
 }
 
 impl TailChecker {
@@ -37,7 +38,7 @@ impl TailChecker {
             next,
             acknowledged: checkers.history.end(partition),
             caught_up: false,
-            has_delivered: false,
+            lacks_era: matches!(from, Start::At(at) if at.era.is_none()),
         }
     }
 
@@ -55,7 +56,7 @@ impl TailChecker {
                 let offset = record.offset.0;
                 ensure(14, next.is_none_or(|next| next == offset), || format!("{} gave {offset}", here()))?;
                 commits.delivered(partition, &record)?;
-                (self.next, self.has_delivered) = (Some(offset + 1), true);
+                (self.next, self.lacks_era) = (Some(offset + 1), false);
                 return Ok(true);
             }
             Ok(TailEvent::CaughtUp { end }) => {
@@ -83,9 +84,10 @@ impl TailChecker {
                 history.begins_at(partition, first.0, commits)?;
                 self.next = Some(first.0);
             }
-            // Seed 7610407: the tail began beyond the end, when no leader could say so, and a recovery followed.
+            // Seeds 7610407, 7610702 and 7610772: no leader named the era of a bare offset, so the tail assumed that
+            // of a replica from before the recovery.
             Err(TailError::Diverged { next: end })
-                if !self.has_delivered && !self.caught_up && end.0 >= acknowledged && next > Some(end.0) =>
+                if self.lacks_era && !self.caught_up && next > Some(end.0) =>
             {
                 self.next = Some(end.0);
             }
