@@ -135,7 +135,7 @@ class Goals:
         cell = Cell('append', 1, 1, 128, rate=10_000)
         ours = self.bench(cell) | {'tidelog': self.bench(cell, '--profile', 'endurance')['tidelog']}
         self.run(*ours.values())
-        yield '128 B at 10,000/s, after with `endurance`: written ÷ payload', WRITTEN, at_most(8), {name: result(WRITTEN, ours[name]) for name in ours}
+        yield '128 B at 10,000/s, with `endurance`: written ÷ payload', WRITTEN, at_most(8), {name: result(WRITTEN, ours[name]) for name in ours}
 
     def p10(self):
         ours = self.bench(Cell('failover', 3, 1, 1024, rate=5000))
@@ -167,7 +167,7 @@ def shown(found):
 
 
 def goal_table(options, rows):
-    columns = {name: name.capitalize() for name, *_ in options.also} | dict(tidelog='After', rival='Rival', floor='Floor')
+    columns = {name: name.capitalize() for name, *_ in options.also} | dict(tidelog='Tidelog', rival='Rival', floor='Floor')
     line = lambda row: [row['goal'], row['load'], row['device'], row['target'] or '', {True: 'yes', False: '**no**', None: ''}[row['met']],
                         *(shown(row['results'].get(name)) for name in columns), row['unit']]
     legend = f'Medians of {options.rounds} round(s), with the lowest and the highest. A ratio is followed by the figure itself.\n\n'
