@@ -503,6 +503,23 @@ mod tests {
         assert_eq!((position(&tail), tail.pop()), (Some(5), None));
     }
 
+    /// The replica is still in era 0, which has ended at offset 4.
+    #[test]
+    fn a_bare_offset_gets_a_stale_era_only_without_a_leader() {
+        let (caught_up, diverged) =
+            (TailEvent::CaughtUp { end: Offset(9) }, TailError::Diverged { next: Offset(4) });
+        for (leaderless, expected) in [(0, Ok(caught_up)), (1, Err(diverged))] {
+            let (mut replica, mut tail) =
+                (Log { end: 4, ..Log::default() }, TailState::new(Offset(7).into()));
+            for _ in ["its records", "its era"] {
+                assert_eq!(tail.read().1, Level::Local);
+                tail.take(replica.answer(tail.read()).map_err(Error::from)).unwrap();
+            }
+            let mut log = Log { end: 9, recovered_at: Some(4), leaderless, ..Log::default() };
+            assert_eq!(log.next(&mut tail), expected);
+        }
+    }
+
     #[test]
     fn a_replica_that_is_behind_does_not_make_it_caught_up() {
         let (mut log, mut tail) = (Log { end: 9, lacks: 3, ..Log::default() }, TailState::new(Start::End));

@@ -85,9 +85,13 @@ impl TailChecker {
                 self.next = Some(first.0);
             }
             // Seeds 7610407, 7610702 and 7610772: no leader named the era of a bare offset, so the tail assumed that
-            // of a replica from before the recovery.
+            // of a replica from before the recovery. This checker does not see whether a leader answered; the tail's
+            // own tests cover that.
             Err(TailError::Diverged { next: end })
-                if self.lacks_era && !self.caught_up && next > Some(end.0) =>
+                if self.lacks_era
+                    && !self.caught_up
+                    && next > Some(end.0)
+                    && commits.era_begins_at(partition, end.0) =>
             {
                 self.next = Some(end.0);
             }

@@ -139,6 +139,14 @@ impl Commits {
         self.record(partition, offset).map_or(self.len(partition), |(index, ..)| index - 1)
     }
 
+    /// Whether a recovery has begun an era at `offset`.
+    pub(crate) fn era_begins_at(&self, partition: u64, offset: u64) -> bool {
+        let era = |entry: &CommittedEntry| entry.generation >> 16;
+        let entries = self.logs.get(&partition).map_or(&[][..], |log| &log.entries);
+        let before = std::iter::once(0).chain(entries.iter().map(era));
+        entries.iter().zip(before).any(|(entry, before)| entry.offset == offset && era(entry) > before)
+    }
+
     /// Checks a record that a reader got.
     pub(crate) fn delivered(&mut self, partition: u64, record: &tidelog::Record) -> Verdict {
         let here = || {
