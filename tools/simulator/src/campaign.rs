@@ -8,7 +8,7 @@ use std::sync::{Mutex, mpsc};
 
 /// Runs `seeds` with the other settings of `options` on `threads` threads. `told` is called with each report and
 /// returns whether to continue.
-pub fn run_campaign(
+pub(crate) fn run_campaign(
     options: &SimOptions,
     seeds: RangeInclusive<u64>,
     threads: usize,
@@ -48,6 +48,65 @@ pub fn run_campaign(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::Outcome;
+    use tidelog_types::Branch;
+
+    fn options(seed: u64) -> SimOptions {
+        SimOptions { seed, seconds: 8, ..SimOptions::default() }
+    }
+
+    /// Runs the first seeds, which must all pass.
+    fn campaign(seeds: u64) -> Summary {
+        let (mut broken, mut traces) = (Vec::new(), std::collections::BTreeSet::new());
+        let summary = run_campaign(&options(0), 1..=seeds, 2, |report| {
+            broken.extend(
+                report.failure.clone().map(|f| format!("seed {}: {}: {}", report.seed, f.message, f.replay)),
+            );
+            traces.insert(report.trace_hash.clone());
+            true
+        });
+        assert!(broken.is_empty(), "{broken:#?}");
+        assert_eq!((summary.seeds, traces.len() as u64), (seeds, seeds), "each seed is another run");
+        summary
+    }
+
+    #[test]
+    fn seeds_hold_every_invariant() {
+        assert!(campaign(4).commits > 1_000);
+    }
+
+    #[test]
+    #[ignore = "a search: `.ci/long` runs it"]
+    fn twelve_seeds_reach_many_faults_and_rare_branches() {
+        let summary = campaign(12);
+        assert!(summary.commits > 5_000 && summary.recoveries > 20 && summary.elections > 12, "{summary:?}");
+        assert!(summary.faults.values().filter(|count| **count > 0).count() > 15, "{:?}", summary.faults);
+        for branch in [Branch::TaskGivenBack, Branch::LeaseEndsWithKeys, Branch::WatchAnswerFull] {
+            assert!(summary.marks[branch.name()].seeds > 0, "{branch:?} is not among {:?}", summary.marks);
+        }
+    }
+
+    #[test]
+    fn a_campaign_that_never_sees_a_fault_fails() {
+        let report = run_seed(&SimOptions { seed: 1, seconds: 1, ..SimOptions::default() });
+        assert_ne!(report.outcome, Outcome::Failed, "{:?}", report.failure);
+        let never = "a fault that nothing draws";
+        let mut summary = Summary::default();
+        for _ in 0..Summary::FAULTS_EXPECTED_FROM {
+            let mut report = report.clone();
+            report.faults.values_mut().for_each(|count| *count += 1);
+            report.faults.insert(never.into(), 0);
+            report.faults.insert("misdirected write".into(), 0);
+            report.marks = [("often".into(), 2), ("never".into(), 0)].into();
+            summary.add(&report);
+        }
+        summary.close();
+        assert_eq!(summary.faults_never_fired, [never]);
+        assert!(!summary.passed());
+        let often = summary.marks["often"];
+        assert_eq!((often.seeds, often.times), (summary.seeds, 2 * summary.seeds));
+        assert_eq!(summary.marks_never_reached, ["never"]);
+    }
 
     /// Regression: the seed counter wrapped around, and the campaign continued with seed 0.
     #[test]

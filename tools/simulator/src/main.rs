@@ -1,230 +1,77 @@
-//! The program `tidelog-simulator`. It is apart from `tidelog`, so that a server does not carry its test rig.
+//! The simulator: whole clusters of production code in a simulated world, with checkers.
+//!
+//! Each node is the engine's own node with its WAL, its replicas and the transport of the network crate. It runs over
+//! the disk, network, clock and randomness of `tidelog-sim`. The clients are production code as well. A seed determines
+//! the shape of the cluster, the load, and a subset of all faults. After every turn of a node, checkers outside the
+//! product compare disks, messages and answers with the invariants of `docs/INVARIANTS.md`. In the end all faults stop.
+//! Then the cluster must make progress, and all replicas must become equal.
+//!
+//! - **Promises.** The same seed and the same build give the same trace hash. A failure names the invariant,
+//!   the event, and the command that repeats it.
+//! - **Not known here.** The inner workings of the product. The simulator replaces no part of it.
+//!
+//! `tools/simulator/README.md` describes the faults and the checkers.
 
-use clap::Parser;
-use serde::Serialize;
-use std::io::Write;
-use std::ops::Range;
-use std::process::ExitCode;
-use std::time::{Duration, Instant};
-use tidelog_simulator::{NoticedBy, Outcome, SeedReport, SimOptions, Summary, run_campaign};
+mod campaign;
+mod certificate;
+mod checkers;
+mod cli;
+mod client;
+mod cluster;
+mod embedder;
+mod faults;
+mod following;
+mod foretold;
+mod hostile;
+mod key_history;
+mod log_history;
+mod lull;
+mod machine;
+mod members;
+mod owner;
+mod panics;
+mod payload;
+mod platter;
+mod profile;
+mod program;
+mod report;
+mod rot;
+mod run;
+mod shared_io;
+mod statements;
+mod tail;
+mod tap;
+mod undecided;
+mod wire;
+mod workload;
 
-const EXAMPLES: &str = "Examples:
-  tidelog-simulator --seed 7
-  tidelog-simulator --seeds 0..200 --output json
-  tidelog-simulator --minutes 30
+fn main() -> std::process::ExitCode {
+    cli::main()
+}
 
-The same seed gives the same run with the same version of the program. The report of a failure names the invariant that was \
-violated, and the command that repeats the run. The summary lists the rare branches of the protocol (coverage marks) that the \
-seeds reached, and those that they never reached.\n\n\
-Exit code 1 if a seed fails, if none of 10 or more seeds counts, or if 200 seeds or more are run and a kind of fault never occurred. A seed is undecided if torn \
-writes on several nodes leave open whether a record was committed, so that its partition waits. Exit code 1 also if several \
-seeds, and more than 2 %, are undecided.";
-
-/// Lines of the trace that come with a failure of a single seed.
-const TRACE_LINES: usize = 40;
-
-/// Tests simulated clusters of Tidelog under faults. Each run can be repeated by its seed.
-#[derive(Debug, Parser)]
-#[command(version, after_help = EXAMPLES)]
-struct Args {
-    /// Run this seed
-    #[arg(long, value_name = "N")]
-    seed: Option<u64>,
-    /// Run a range of seeds: A..B (without B), A..=B (with B), or N (the seeds 0 to N - 1)
-    #[arg(long, value_name = "A..B", conflicts_with = "seed", value_parser = seeds)]
-    seeds: Option<Range<u64>>,
-    /// Start no further seed after this many minutes. Without --seeds, the seeds begin at 0
-    #[arg(long, value_name = "M", conflicts_with = "seed", value_parser = clap::value_parser!(u64).range(1..))]
-    minutes: Option<u64>,
-    /// Simulated time under faults for each seed, in seconds
-    #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
+/// The options of a run.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct SimOptions {
+    /// The seed that determines the whole run.
+    seed: u64,
+    /// Simulated seconds under faults; healing and checking come after them.
     seconds: u64,
-    /// Damage stored bytes in every seed, not only in some. One good copy of each entry is always left
-    #[arg(long)]
+    /// Forces disk corruption. Otherwise the seed decides, as for other faults.
     damage: bool,
-    /// Number of seeds that run at the same time. Default: the number of processor cores
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
-    threads: Option<u16>,
-    /// Last lines of the trace that come with a failure. Default: 40 with --seed, otherwise 0
-    #[arg(long, value_name = "N")]
-    trace_lines: Option<usize>,
-    /// Format of the output
-    #[arg(short, long, value_enum, default_value_t = Output::Text)]
-    output: Output,
+    /// Lines of the trace to report with a failure.
+    trace_lines: usize,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-enum Output {
-    /// Readable lines.
-    Text,
-    /// One JSON object on each line, for programs.
-    Json,
-}
-
-/// Seeds `A..B` (without B), `A..=B`, or `N` for the first N.
-fn seeds(text: &str) -> Result<Range<u64>, String> {
-    let wrong = || format!("{text:?} is not a range of seeds: write A..B, A..=B, or a number of seeds");
-    let number = |text: &str| text.trim().parse::<u64>().map_err(|_| wrong());
-    let range = if let Some((first, last)) = text.split_once("..=") {
-        number(first)?..number(last)?.checked_add(1).ok_or_else(wrong)?
-    } else if let Some((first, end)) = text.split_once("..") {
-        number(first)?..number(end)?
-    } else {
-        0..number(text)?
-    };
-    if range.is_empty() {
-        Err(format!("{text:?} is an empty range: the first seed must be below the end"))
-    } else {
-        Ok(range)
+impl Default for SimOptions {
+    fn default() -> SimOptions {
+        SimOptions { seed: 0, seconds: 60, damage: false, trace_lines: 0 }
     }
 }
 
-#[derive(Serialize)]
-struct End<'a> {
-    event: &'static str,
-    took_s: f64,
-    #[serde(flatten)]
-    summary: &'a Summary,
-}
-
-fn main() -> ExitCode {
-    match run(Args::parse()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("error: cannot write to stdout: {error}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-/// Returns whether the campaign has passed.
-fn run(args: Args) -> std::io::Result<bool> {
-    #[expect(clippy::disallowed_methods, reason = "real time only ends the campaign, and no seed sees it")]
-    let begun = Instant::now();
-    let limit = args.minutes.map(|m| Duration::from_secs(m.saturating_mul(60)));
-    let seeds = match (args.seed, args.seeds) {
-        (Some(seed), _) => seed..=seed,
-        (None, Some(range)) => range.start..=range.end - 1,
-        (None, None) if limit.is_some() => 0..=u64::MAX - 1,
-        (None, None) => 0..=0,
-    };
-    let trace_lines = args.trace_lines.unwrap_or(if args.seed.is_some() { TRACE_LINES } else { 0 });
-    let options =
-        SimOptions { seconds: args.seconds, damage: args.damage, trace_lines, ..SimOptions::default() };
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let threads = args.threads.map_or(cores, usize::from);
-    let mut broken = None;
-    let json = args.output == Output::Json;
-    let summary = run_campaign(&options, seeds, threads, |report| {
-        let told = if json { print_json(report) } else { tell(report) };
-        broken = told.err();
-        broken.is_none() && limit.is_none_or(|limit| begun.elapsed() < limit)
-    });
-    if let Some(error) = broken {
-        return Err(error);
-    }
-    let took = begun.elapsed();
-    if json {
-        print_json(&End { event: "end", took_s: took.as_secs_f64(), summary: &summary })?;
-    } else {
-        end(&summary, took)?;
-    }
-    Ok(summary.passed())
-}
-
-fn print(line: String) -> std::io::Result<()> {
-    writeln!(std::io::stdout(), "{line}")
-}
-
-fn print_json(object: &impl Serialize) -> std::io::Result<()> {
-    print(serde_json::to_string(object)?)
-}
-
-fn tell(report: &SeedReport) -> std::io::Result<()> {
-    let outcome = match report.outcome {
-        Outcome::Ok => "ok",
-        Outcome::Thin => "ok, but too little happened to count",
-        Outcome::Undecided => {
-            "ok, but undecided: a partition needed a recovery, because no node could tell whether an entry was committed"
-        }
-        Outcome::Failed => "FAILED",
-    };
-    print(format!(
-        "seed {}: {outcome}  {} nodes, {} partitions, {} commits, {} elections, {} crashes, {} recoveries, {} events, trace {}",
-        report.seed,
-        report.nodes,
-        report.partitions,
-        report.commits,
-        report.elections,
-        report.crashes,
-        report.recoveries,
-        report.events,
-        report.trace_hash
-    ))?;
-    let Some(failure) = &report.failure else { return Ok(()) };
-    let by = match failure.noticed_by {
-        NoticedBy::Checker => "a checker",
-        NoticedBy::Panic => "an assertion of the product",
-    };
-    print(format!(
-        "  invariant {} broken at event {}, {} ms, noticed by {by}: {}",
-        failure.invariant, failure.event, failure.at_ms, failure.message
-    ))?;
-    failure.state.iter().chain(&failure.trace).try_for_each(|line| print(format!("  {line}")))?;
-    print(format!("  replay: {}", failure.replay))
-}
-
-fn end(summary: &Summary, took: Duration) -> std::io::Result<()> {
-    let hours = summary.simulated_ms as f64 / 3_600_000.0;
-    print(format!(
-        "{} seeds in {:.0} s: {} ok, {} too thin to count {:?}, {} that wait undecided {:?}, {} failed {:?}; {hours:.2} simulated hours, {} events, {} commits, {} elections, {} crashes, {} recoveries",
-        summary.seeds,
-        took.as_secs_f64(),
-        summary.ok,
-        summary.thin.len(),
-        summary.thin,
-        summary.undecided.len(),
-        summary.undecided,
-        summary.failed.len(),
-        summary.failed,
-        summary.events,
-        summary.commits,
-        summary.elections,
-        summary.crashes,
-        summary.recoveries
-    ))?;
-    let faults: Vec<String> = summary.faults.iter().map(|(name, count)| format!("{name} {count}")).collect();
-    print(format!("faults fired: {}", faults.join(", ")))?;
-    print("coverage marks reached (seeds, times):".to_owned())?;
-    for (name, reached) in summary.marks.iter().filter(|(_, reached)| reached.times > 0) {
-        print(format!("  {:>5} {:>8}  {name}", reached.seeds, reached.times))?;
-    }
-    print(format!("coverage marks never reached: {}", summary.marks_never_reached.len()))?;
-    summary.marks_never_reached.iter().try_for_each(|name| print(format!("  {name}")))?;
-    if summary.too_undecided() {
-        print("FAILED: too many seeds are undecided".to_owned())?;
-    }
-    if summary.too_thin() {
-        print("FAILED: no seed counts. Give more --seconds".to_owned())?;
-    }
-    if !summary.faults_never_fired.is_empty() {
-        print(format!("FAILED: these faults never fired: {}", summary.faults_never_fired.join(", ")))?;
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ranges_of_seeds() {
-        assert_eq!(seeds("3..7"), Ok(3..7));
-        assert_eq!(seeds("3..=7"), Ok(3..8));
-        assert_eq!(seeds("200"), Ok(0..200));
-        for wrong in ["", "7..3", "0", "a..b", "1..=18446744073709551615", "-1..2"] {
-            assert!(seeds(wrong).is_err(), "{wrong}");
-        }
+impl SimOptions {
+    /// The command that runs this again.
+    fn replay(&self) -> String {
+        let damage = if self.damage { " --damage" } else { "" };
+        format!("tidelog-simulator --seed {} --seconds {}{damage}", self.seed, self.seconds)
     }
 }

@@ -109,7 +109,7 @@ struct Run {
 }
 
 /// Runs one seed from its beginning to its end.
-pub fn run_seed(options: &SimOptions) -> SeedReport {
+pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
     take_marks(); // Discard the marks of earlier runs on this thread.
     let world = World::new(options.seed);
     world.keep_log(options.trace_lines);
