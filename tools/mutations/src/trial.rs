@@ -61,6 +61,9 @@ struct Failure {
     noticed_by: String,
 }
 
+/// The result of a run without the bug. An error says how the run ends.
+type Control = std::result::Result<(), &'static str>;
+
 /// A test in a program.
 struct Test {
     program: PathBuf,
@@ -78,7 +81,7 @@ pub(crate) struct Trials<'a> {
     /// The end of the time budget.
     end: Option<Instant>,
     /// Whether each command passes without a bug. Many bugs are caught by the same seed.
-    controls: Mutex<BTreeMap<String, bool>>,
+    controls: Mutex<BTreeMap<String, Control>>,
 }
 
 impl Trials<'_> {
@@ -119,8 +122,8 @@ impl Trials<'_> {
             }
             Some(false) => match self.control(&mut command, bug)? {
                 None => Ok(TrialVerdict::NotRun),
-                Some(false) => missed("also fails without the bug"),
-                Some(true) => Ok(TrialVerdict::Caught(format!("the test {name}"), ended.time)),
+                Some(Err(how)) => missed(&format!("{how} without the bug")),
+                Some(Ok(())) => Ok(TrialVerdict::Caught(format!("the test {name}"), ended.time)),
             },
         }
     }
@@ -148,8 +151,8 @@ impl Trials<'_> {
                 }
                 (_, Some(Failure { invariant, .. })) => match self.control(&mut command, bug)? {
                     None => return Ok(TrialVerdict::NotRun),
-                    Some(false) => format!("seed {seed}, which FAILS WITHOUT THE BUG"),
-                    Some(true) => {
+                    Some(Err(how)) => format!("seed {seed}, which {how} WITHOUT THE BUG"),
+                    Some(Ok(())) => {
                         let by = format!("seed {seed}, invariant {invariant}{}", note(&passed_over));
                         return Ok(TrialVerdict::Caught(by, time));
                     }
@@ -170,13 +173,17 @@ impl Trials<'_> {
     }
 
     /// Returns whether the command passes without the bug, or `None` if the time budget ends first.
-    fn control(&self, command: &mut Command, bug: &Bug) -> Result<Option<bool>> {
+    fn control(&self, command: &mut Command, bug: &Bug) -> Result<Option<Control>> {
         let key = format!("{:?} {:?}", command.get_program(), command.get_args());
         let controls = || self.controls.lock().expect("no job panics");
         if let Some(passes) = controls().get(&key) {
             return Ok(Some(*passes));
         }
-        let passes = self.run(command, bug, false)?.map(|ended| ended.passed == Some(true));
+        let passes = self.run(command, bug, false)?.map(|ended| match ended.passed {
+            Some(true) => Ok(()),
+            Some(false) => Err("also fails"),
+            None => Err("reaches its time-out"),
+        });
         controls().extend(passes.map(|passes| (key, passes)));
         Ok(passes)
     }
