@@ -50,6 +50,8 @@ impl Requirement {
 /// The work of a change of the partition map, which every shard follows, and that for each partition that it concerns.
 const MAP_CHANGE_US: u64 = 500;
 const PARTITION_US: u64 = 400;
+/// The work of a lease in the core's tables. It includes the expiry, for which no request pays.
+const LEASE_US: u64 = 200;
 /// The work of an answer that lists many things.
 const LIST_US: u64 = 100;
 
@@ -116,7 +118,9 @@ fn of_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
     match command {
         Command::Put { key, .. } => need("set a key", &[WriteKeys], named(key)),
         Command::Delete { key, .. } => need("delete a key", &[WriteKeys], named(key)).urgent(),
-        Command::Grant { resource, .. } => need("hold a resource", &[WriteResources], named(resource)),
+        Command::Grant { resource, .. } => {
+            need("hold a resource", &[WriteResources], named(resource)).taking(LEASE_US)
+        }
         Command::Join { group, tasks, .. } => {
             need("hold tasks", &[WriteResources], named(group)).taking(LIST_US + 5 * u64::from(tasks))
         }
