@@ -1,5 +1,5 @@
 //! Appends, trims, deletions, backups, prunes and kills at random, over a [`Bucket`]. After each step, every listed backup must
-//! restore to the model's records. `TIDELOG_TEST_ROUNDS` multiplies the seeds.
+//! restore to the model's records. Each of `TIDELOG_TEST_ROUNDS` has four seeds. The first tier runs a quarter of a round.
 
 use crate::bucket::Bucket;
 use crate::rig::*;
@@ -163,8 +163,8 @@ fn check(
 
 #[test]
 fn every_listed_backup_restores_to_the_records_of_the_model() {
-    let rounds: u64 = std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
-    let counts = Vec::from_iter((0..4 * rounds).inspect(|seed| println!("seed {seed}")).map(run));
+    let seeds = std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |rounds| 4 * rounds.parse::<u64>().unwrap());
+    let counts = Vec::from_iter((0..seeds).inspect(|seed| println!("seed {seed}")).map(run));
     assert!(
         (0..3).all(|kind| counts.iter().map(|it| it[kind]).sum::<usize>() > 2 * counts.len()),
         "{counts:?}"
