@@ -456,15 +456,6 @@ impl Commits {
         {
             log.expired.insert(ended);
         }
-        if let Some(fence) = content.fence {
-            let newest = CommittedLog::token(&log.fences, fence.resource);
-            ensure(13, fence.token >= newest, || {
-                format!(
-                    "partition {partition}: {fence:?} is committed at {index}, and {newest} was before it"
-                )
-            })?;
-            log.fences.insert(fence);
-        }
         if let Some(session) = content.session
             && let Some(first) = log.sessions.insert(session, index)
         {
@@ -489,6 +480,16 @@ impl Commits {
             })?;
         }
         log.ledger.follow(partition, &log.entries, content)?;
+        // The ledger comes first, because it has the stricter rule for the token of a writer.
+        if let Some(fence) = content.fence {
+            let newest = CommittedLog::token(&log.fences, fence.resource);
+            ensure(13, fence.token >= newest, || {
+                format!(
+                    "partition {partition}: {fence:?} is committed at {index}, and {newest} was before it"
+                )
+            })?;
+            log.fences.insert(fence);
+        }
         let first = match content.kind {
             kind::LOG_START => content.numbers[0],
             kind::DELETE => index,
