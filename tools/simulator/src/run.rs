@@ -14,6 +14,7 @@ mod lone_tail;
 mod lost_quorum;
 mod members;
 mod replaced;
+mod restarts;
 #[cfg(test)]
 mod scenario;
 #[cfg(test)]
@@ -175,7 +176,7 @@ impl Run {
             lost: Vec::new(),
             tail: None,
             tail_tries: 0,
-            dealt: InjectedFault::names().map(|name| (name, 0)).collect(),
+            dealt: InjectedFault::names().chain([restarts::CORRUPT_END]).map(|name| (name, 0)).collect(),
             crashes: 0,
             turned: BTreeSet::new(),
             diskless: BTreeSet::new(),
@@ -334,7 +335,8 @@ impl Run {
             }
         }
         self.stop_all()?;
-        self.checkers.finish(&self.lost)
+        self.checkers.finish(&self.lost)?;
+        self.restart_on_corrupt_ends()
     }
 
     /// A trial of the calm takes as long as the faults of a short run, or longer. So a run has it with a chance that
@@ -653,8 +655,9 @@ impl Run {
             .leader_lost(leader, self.world.now() + u64::try_from(time.as_nanos()).unwrap_or(SECOND));
     }
 
-    /// Corrupts a few places on random disks at once.
+    /// Corrupts a few places on random disks at once. Sometimes one of these nodes then restarts twice.
     fn damage(&mut self) {
+        let mut corrupt = None;
         for _ in 0..self.random.between((1, 2 * self.profile.nodes.len() as u64)) {
             let Some(node) = self.random.pick(&self.profile.nodes).copied() else { return };
             let shard = match self.profile.shards_of(node) {
@@ -664,8 +667,12 @@ impl Run {
             let Run { atlas, world, checkers, random, .. } = self;
             for name in atlas.strike(world, checkers, random, (node, shard)) {
                 *self.dealt.entry(name).or_insert(0) += 1;
+                corrupt = Some(node);
             }
             checkers.note_damaged((node, shard), atlas.bad_batches((node, shard)));
+        }
+        if let Some(node) = corrupt.filter(|_| self.random.below(3) == 0) {
+            self.schedule_two_restarts(node);
         }
     }
 

@@ -4,6 +4,8 @@ use crate::rig::{DIR, NODE, Rig, Step, noise};
 use std::time::Duration;
 use tidelog_local::{Batch, Error};
 use tidelog_sim::DiskFault;
+use tidelog_types::RecordKind;
+use tidelog_wal::inspect::{self, Item};
 
 #[test]
 fn a_failed_sync_of_a_local_log_is_final() {
@@ -80,6 +82,31 @@ fn an_opening_skips_old_entries_and_their_damage_fails_only_their_reads() {
         "{error}"
     );
     assert_eq!(rig.run(log.read(1, 4..200, usize::MAX)).unwrap().len(), 196);
+}
+
+#[test]
+fn restarts_succeed_after_corrupt_checkpoint() {
+    let mut rig = Rig::opened(1);
+    for _ in 0..20 {
+        rig.append(1, &[8000; 8]).unwrap();
+        rig.settle();
+    }
+    rig.close();
+    let mut ends = Vec::new();
+    let mut visit = |item: Item<'_>| match item {
+        Item::Record { file, offset, header, .. } if header.kind == RecordKind::CheckpointEnd => {
+            ends.push((file.to_path_buf(), offset));
+        }
+        _ => {}
+    };
+    inspect::walk(&mut rig.world.node(NODE), DIR.as_ref(), Default::default(), &mut visit).unwrap();
+    let (file, offset) = ends.pop().unwrap();
+    assert!(rig.world.flip(NODE, file, offset + 70));
+    for _ in 0..3 {
+        assert_eq!(rig.recover("a corrupt checkpoint"), 0);
+        rig.append(1, &[100]).unwrap();
+        rig.settle();
+    }
 }
 
 #[test]

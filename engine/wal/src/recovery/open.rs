@@ -8,11 +8,15 @@
 //!
 //! The verdict on an invalid batch decides how the opening goes on:
 //! - *torn*: the WAL is truncated there.
+//! - *superseded*: the batch held nothing that is needed. It is skipped, but remains a link in the chain of batches.
 //! - *damaged*: the WAL continues after it. Its good entries are kept, its control records are known from its spans,
 //!   and its other entries are reported as damaged.
 //! - *suspect*: like damaged; a copy is quarantined, and everything that it held is written again. Each partition then
 //!   decides about its entries by its own voters.
 //! - *unknown*: the opening ends with an error, and the files stay as they are.
+//!
+//! Whatever one opening accepts, the next must accept too (invariant 51). So every invalid batch that the WAL continues
+//! after goes through the same queue as the good ones, and stays in place only together with the evidence about it.
 
 use crate::batch::frozen::BatchLink;
 use crate::error::{Finding, OpenError, Verdict};
@@ -335,12 +339,13 @@ impl WalOpener<'_, '_> {
         judged: &mut ScanResult,
     ) -> Result<(), OpenError> {
         // The previous batch is known unless it is invalid.
-        let mut link = Some(judged.link);
+        let (mut link, mut link_before_superseded) = (Some(judged.link), None);
         // The batches before a checkpoint are known to have been durable.
         let checkpoint = judged.end;
         for part in &chain.parts {
             let before = link.unwrap_or(judged.link);
             let mut scanner = Scanner::new(sources, part, link);
+            scanner.link_before_superseded = link_before_superseded;
             let mut proven = part.start;
             let mut batches: VecDeque<UnprovenBatch> = VecDeque::new();
             let mut last_proven = None;
@@ -435,11 +440,15 @@ impl WalOpener<'_, '_> {
                             }
                             Verdict::Superseded => {
                                 foldable = false;
-                                // Do not skip to the next good batch, because another invalid one may lie between.
-                                match evidence.end {
-                                    Some((end, link)) => scanner.step_over(end, link, evidence.next),
-                                    None => scanner.skip(evidence.next),
-                                }
+                                let Some((end, link)) = evidence.end else {
+                                    return Err(OpenError::Damaged(Box::new(finding)));
+                                };
+                                // The batch holds nothing to rewrite, but it keeps its position in the chain. If it is
+                                // the last one that stays, the new epoch must link to it.
+                                let (lsn, until) = (invalid.lsn, evidence.known_by);
+                                let what = TailBatch::Invalid { lsn, bytes: Vec::new(), parts: Vec::new() };
+                                batches.push_back(UnprovenBatch { until, link, holds: false, what });
+                                scanner.step_over_superseded(end, link, evidence.next);
                                 self.report.findings.push(finding);
                                 continue;
                             }
@@ -458,7 +467,7 @@ impl WalOpener<'_, '_> {
             }
             scanner.finish(disk)?;
             self.report.bytes += scanner.bytes_read();
-            link = scanner.link;
+            (link, link_before_superseded) = (scanner.link, scanner.link_before_superseded);
             if part.end.is_some()
                 && let Some(last) = batches.drain(..).next_back()
             {

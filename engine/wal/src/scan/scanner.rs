@@ -63,6 +63,9 @@ pub(crate) struct Scanner<'a> {
     pub(crate) lsn: Lsn,
     /// The previous batch, or `None` if it is unknown after an invalid one.
     pub(crate) link: Option<BatchLink>,
+    /// The batch before the superseded batches that the scan has just stepped over. Version 0.2.0 linked a new epoch to
+    /// this batch if the previous epoch ended with superseded ones, so the next batch may follow either link.
+    pub(crate) link_before_superseded: Option<BatchLink>,
     window: Option<OpenSegment>,
     /// Another segment, mostly the next one, which is read ahead.
     prepared: Option<OpenSegment>,
@@ -84,7 +87,17 @@ impl<'a> Scanner<'a> {
         part: &'a EpochPart,
         link: Option<BatchLink>,
     ) -> Scanner<'a> {
-        Scanner { sources, part, at: 0, lsn: part.start, link, window: None, prepared: None, read: 0 }
+        Scanner {
+            sources,
+            part,
+            at: 0,
+            lsn: part.start,
+            link,
+            link_before_superseded: None,
+            window: None,
+            prepared: None,
+            read: 0,
+        }
     }
 
     /// The segment at a position of the part's list.
@@ -218,9 +231,10 @@ impl<'a> Scanner<'a> {
 
     /// Whether the batch of `header` follows the previous one. True if the previous one is unknown.
     fn follows(&self, header: &BatchHeader) -> bool {
-        self.link.is_none_or(|link| {
+        let follows = |link: BatchLink| {
             header.prev == link.lsn && header.prev_crc == link.crc && header.batch_seq == link.seq + 1
-        })
+        };
+        self.link.is_none_or(follows) || self.link_before_superseded.is_some_and(follows)
     }
 
     /// Examines the current position, and advances past a good batch.
@@ -374,6 +388,7 @@ impl<'a> Scanner<'a> {
             Ok(()) => {
                 self.lsn = header.end();
                 self.link = Some(BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
+                self.link_before_superseded = None;
                 Ok(ScanEvent::Good(header))
             }
             Err(BatchDefect::Record {
@@ -403,13 +418,25 @@ impl<'a> Scanner<'a> {
 
     /// Continues after an invalid batch whose end is known. `next` is the next valid header, if there is one.
     pub(crate) fn step_over(&mut self, end: Lsn, link: BatchLink, next: Option<(usize, BatchHeader)>) {
-        self.link = Some(link);
+        (self.link, self.link_before_superseded) = (Some(link), None);
         self.lsn = end;
         if let Some((at, header)) = next
             && header.lsn == end
         {
             self.at = at;
         }
+    }
+
+    /// Like [`Self::step_over`], for a batch that held nothing that is needed.
+    pub(crate) fn step_over_superseded(
+        &mut self,
+        end: Lsn,
+        link: BatchLink,
+        next: Option<(usize, BatchHeader)>,
+    ) {
+        let before = self.link_before_superseded.or(self.link);
+        self.step_over(end, link, next);
+        self.link_before_superseded = before;
     }
 
     /// Continues after an invalid batch, at the next valid header or at the end. The previous batch is then unknown.

@@ -15,6 +15,7 @@ mod moves;
 mod points;
 mod reads;
 mod reclaim;
+mod restarts;
 mod scrub;
 mod seek;
 mod sorting;

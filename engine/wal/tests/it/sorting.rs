@@ -396,6 +396,7 @@ fn damage_to_a_sorted_file_or_a_summary_is_found_and_repaired() {
         assert!(!report.findings.is_empty() && report.is_damaged() == (expected.start > 0), "{report:?}");
         bare.options.scrub_rate = 64 << 20;
         bare.open().unwrap();
+        bare.open().unwrap();
         bare.rest(3);
         assert!(expected.contains(&bare.damaged.len()), "{:?}", bare.damaged);
         let unreadable =

@@ -10,6 +10,7 @@ use tidelog_types::{
     BatchHead, EntryMeta, Generation, Index, NodeId, Offset, PartitionId, Position, RecordHeader, RecordKind,
     Ticket, record,
 };
+use tidelog_wal::format::BatchHeader;
 use tidelog_wal::inspect::{self, InspectOptions};
 use tidelog_wal::{
     Busy, LostEntries, Options, ReadError, ReadId, RecordRun, RecoveryReport, Replay, Seek, Stats, Wal,
@@ -112,6 +113,18 @@ impl Bare {
         self.world.kill(NODE);
         self.io = self.world.node(NODE);
         inspect::verify(&mut self.io, DIR.as_ref(), InspectOptions::default()).unwrap()
+    }
+
+    /// The intact batches, as (file, offset, header). The node is killed for it.
+    pub fn batches(&mut self) -> Vec<(String, u64, BatchHeader)> {
+        self.world.kill(NODE);
+        self.io = self.world.node(NODE);
+        super::reading::batches_on(&mut self.io)
+    }
+
+    /// Closes the WAL as a node's clean stop does, with a checkpoint.
+    pub fn close(&mut self) {
+        self.wal.close_saving(&mut self.io, None, &mut |_, _| {});
     }
 
     /// Opens the WAL in a new process, and checks that it has kept its promises. Returns `None` if the node went down

@@ -11,12 +11,17 @@ use tidelog_wal::{OpenError, ReadError, ReadId, RecordRun, Seek, inspect};
 
 /// The batches of a closed WAL, as (file, offset, header).
 pub fn batches(rig: &mut Rig) -> Vec<(String, u64, BatchHeader)> {
+    batches_on(&mut rig.boot())
+}
+
+pub(super) fn batches_on(io: &mut SimIo) -> Vec<(String, u64, BatchHeader)> {
     let mut found = Vec::new();
-    rig.walk(|item| {
+    let mut visit = |item: inspect::Item<'_>| {
         if let inspect::Item::Batch { file, offset, header, .. } = item {
             found.push((file.display().to_string(), offset, *header));
         }
-    });
+    };
+    inspect::walk(io, Path::new(DIR), Default::default(), &mut visit).unwrap();
     found
 }
 
