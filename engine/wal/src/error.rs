@@ -165,12 +165,22 @@ pub enum BatchDefect {
     /// The checkpoint lists the file, and it does not exist.
     #[error("the file is missing")]
     Missing,
+    /// The checkpoint lists the file, and a file of another WAL has taken its place.
+    #[error("{}", crate::segment::owner::FOREIGN_FILE)]
+    Foreign,
     /// The file is shorter than its segment.
     #[error("the file is cut short: its segment has {expected} bytes")]
     Short {
         /// Length of the segment.
         expected: u64,
     },
+}
+
+impl BatchDefect {
+    /// Whether a file that the checkpoint lists is not there at all.
+    pub(crate) const fn is_file_lost(&self) -> bool {
+        matches!(self, BatchDefect::Missing | BatchDefect::Foreign)
+    }
 }
 
 /// A bad batch, with its location, its contents and its verdict.
@@ -199,7 +209,7 @@ pub struct Finding {
 impl core::fmt::Display for Finding {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         let what = match self.why {
-            BatchDefect::Missing => "file",
+            _ if self.why.is_file_lost() => "file",
             BatchDefect::Plain(_) => "record",
             _ => "batch",
         };

@@ -387,6 +387,26 @@ pub(crate) fn summary_records(bytes: &[u8]) -> Option<Vec<Range<u64>>> {
     }
 }
 
+/// Turns a sorted file or a summary into one that another cluster could have written. Its records keep their partitions, indexes
+/// and generations, and have valid checksums.
+pub(crate) fn make_foreign(bytes: &mut [u8]) {
+    let mut at = 0;
+    while let Ok((found, len)) = record(&bytes[at..]) {
+        let head_len = if bytes[at + 14] & (EXTENDED | PREVIOUS) != 0 { 2 * HEAD } else { HEAD };
+        let (head, rest) = bytes[at..].split_at_mut(head_len);
+        let payload = &mut rest[..u32_at(head, 8) as usize];
+        // Change the id of the data directory in a summary, and the last byte of an entry.
+        let changed = if found.kind == kind::SUMMARY { payload.get_mut(16) } else { payload.last_mut() };
+        for byte in changed.into_iter().chain([&mut head[56]]) {
+            *byte = byte.wrapping_add(1);
+        }
+        head[4..8].copy_from_slice(&crc32c::crc32c(payload).to_le_bytes());
+        let crc = crc32c::crc32c(&head[4..]);
+        head[..4].copy_from_slice(&crc.to_le_bytes());
+        at += len;
+    }
+}
+
 /// Whether the record at the start of `bytes` is the last piece of its summary.
 fn is_last_piece(bytes: &[u8]) -> bool {
     u32_at(bytes, HEAD + 4).checked_add(1) == Some(u32_at(bytes, HEAD + 8))

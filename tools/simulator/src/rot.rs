@@ -124,7 +124,8 @@ impl FaultAtlas {
         self.headers.retain(|(shard, base)| header_is_bad(world, *shard, *base));
         let Some(disk) = checkers.disk(shard) else { return Vec::new() };
         if random.below(3) == 0 {
-            let harm = if random.coin() { FileDamage::Flip } else { FileDamage::Unreadable };
+            let harm =
+                [FileDamage::Flip, FileDamage::Unreadable, FileDamage::Foreign][random.below(3) as usize];
             if let Some(name) = self.strike_file(world, checkers, random, shard, harm) {
                 return vec![name];
             }

@@ -205,6 +205,29 @@ fn a_log_is_salvaged_whichever_file_is_missing_cut_or_overwritten() {
 }
 
 #[test]
+fn files_of_another_log_are_neither_read_nor_salvaged() {
+    let aged = |seed| {
+        let mut rig = Rig::opened(seed);
+        for round in 0..60 {
+            rig.append(1, &[500]).unwrap();
+            rig.append(2, &[8000; 4]).unwrap();
+            commit(&mut rig, [(2, Step::Purge(4 * round))]);
+        }
+        rig.rest(Duration::from_secs(20));
+        rig.close();
+        rig
+    };
+    let (mut rig, other) = (aged(1), aged(2));
+    let (path, _) = rig.world.files(NODE).into_iter().find(|(path, _)| path.ends_with(".sorted")).unwrap();
+    assert!(rig.world.write_raw(NODE, &path, 0, &other.world.read_raw(NODE, &path).unwrap()));
+    rig.open().unwrap();
+    assert!(matches!(rig.contents(), Err(Error::Damaged { .. })));
+    rig.close();
+    let report = salvage(&mut rig);
+    assert!(!report.may_be_outdated && !report.groups[&1].lost.is_empty(), "{report:?}");
+}
+
+#[test]
 fn a_power_cut_in_a_salvage_leaves_the_old_log_and_no_partial_one() {
     let (mut rig, entry) = filled();
     rig.close();

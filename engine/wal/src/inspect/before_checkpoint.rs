@@ -72,7 +72,7 @@ pub(crate) fn judge(
     let mut by_segment: BTreeMap<Lsn, Vec<Finding>> = BTreeMap::new();
     let mut findings = Vec::new();
     let (short, new): (Vec<_>, Vec<_>) =
-        new.into_iter().partition(|f| matches!(f.why, BatchDefect::Short { .. } | BatchDefect::Missing));
+        new.into_iter().partition(|f| matches!(f.why, BatchDefect::Short { .. }) || f.why.is_file_lost());
     for mut finding in old.into_iter().chain(short) {
         match state.files.holding(finding.lsn) {
             Some((base, _)) => by_segment.entry(base).or_default().push(finding),
@@ -124,7 +124,7 @@ fn missing(
 ) -> Result<Vec<MissingRun>, OpenError> {
     let Some(known) = state.files.get(base) else { return Ok(Vec::new()) };
     let mut scan = SegmentScan::new(options, base, known);
-    if directory.has(base) && !name::is_sorted(base) {
+    if directory.has(base) && !known.is_foreign && !name::is_sorted(base) {
         let (file, bytes) = disk.open(&options.dir.join(name::file(base)), OpenMode::Read)?;
         let mut window = ReadAhead::new(file, bytes.min(known.end.0 - base.0));
         loop {
@@ -137,7 +137,7 @@ fn missing(
         }
         disk.close(file)?;
     }
-    let found = match directory.sorted.contains(&base) {
+    let found = match directory.sorted.contains(&base) && !known.is_foreign {
         true => super::sorted::whole_entries(disk, options, base, known)?,
         false => scan.spans(),
     };

@@ -25,6 +25,7 @@ use crate::scan::epochs::kept;
 use crate::scan::salvage::LostEntries;
 use crate::scan::scanner::{ScanEvent, Scanner, SegmentSource, footer_of, records_of};
 use crate::scan::verdict::verdict;
+use crate::segment::owner::Owner;
 use crate::state::log_state::ReplayedState;
 use crate::state::replay::Replay;
 use std::collections::BTreeMap;
@@ -278,7 +279,10 @@ impl InspectWalk<'_> {
         eyes: InspectOptions,
     ) -> Result<(), OpenError> {
         let directory = survey(disk, dir)?;
-        let (sources, headers_bad) = sources_for_inspection(disk, &directory.names)?;
+        let (mut sources, headers_bad) = sources_for_inspection(disk, &directory.names)?;
+        // The opening below reports the segments of other WALs.
+        let owner = Owner::of(&options(dir, &sources, 0, eyes));
+        sources.retain(|source| owner.mismatch(&source.header).is_none());
         self.report.spares = directory.spares.len();
         let mut seen = headers_bad;
         seen.extend(self.visit_all(disk, &sources)?);
@@ -467,7 +471,10 @@ impl InspectWalk<'_> {
             let open = finding.spans.iter().any(|span| promised(span) || damaged.is_in(span));
             let old_damage = matches!(
                 finding.why,
-                BatchDefect::Short { .. } | BatchDefect::Missing | BatchDefect::Plain(_)
+                BatchDefect::Short { .. }
+                    | BatchDefect::Missing
+                    | BatchDefect::Foreign
+                    | BatchDefect::Plain(_)
             ) || self.report.checkpoint > Some(finding.lsn);
             if finding.verdict == Verdict::Damaged && !old_damage && !open {
                 finding.verdict = Verdict::Superseded;

@@ -14,6 +14,7 @@ use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
 use crate::scan::record_walk::RecordWalk;
 use crate::segment::name::{self, is_sorted};
+use crate::segment::owner::Owner;
 use crate::segment::table::SegmentFile;
 use crate::state::log_state::ReplayedState;
 use crate::wal::read::reader::verified_piece;
@@ -44,18 +45,17 @@ impl RecordFile {
         Ok(result)
     }
 
-    /// Visits the whole records in `from .. to`. Returns the first damage.
+    /// Visits the intact records of a walk, and returns the finished walk.
     pub(super) fn walk(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        (from, to): (Lsn, Lsn),
+        mut walk: RecordWalk,
         visit: &mut dyn FnMut(Lsn, &RecordHeader, &[u8]),
-    ) -> Result<Option<(Lsn, String)>, OpenError> {
-        let mut walk = RecordWalk::new(from, to);
+    ) -> Result<RecordWalk, OpenError> {
         while let Some((at, len)) = walk.extent(STEP_BYTES) {
             walk.take(self.window.view(disk, at.0 - self.base.0, len)?, &mut *visit);
         }
-        Ok(walk.damage)
+        Ok(walk)
     }
 
     /// The spans of a sorted file, ascending by position, or `None` if its summary is damaged.
@@ -94,12 +94,21 @@ impl RecordFile {
         known: &SegmentFile,
         visit: &mut dyn FnMut(Lsn, &RecordHeader, &[u8]),
     ) -> Result<Option<(Lsn, String)>, OpenError> {
+        let owner = Owner::of(options);
         let Some(spans) = self.spans(disk, options, known)? else {
-            return self.walk(disk, (self.base, known.written), visit);
+            let checked =
+                self.walk(disk, RecordWalk::of_sorted_file(owner, self.base, known), &mut |_, _, _| {})?;
+            if checked.is_foreign {
+                return Ok(checked.damage);
+            }
+            return Ok(self
+                .walk(disk, RecordWalk::of_entries(owner, self.base..known.written), visit)?
+                .damage);
         };
         let mut first = None;
         for (_, span) in spans {
-            first = first.or(self.walk(disk, (span.lsn, span.end()), visit)?);
+            first =
+                first.or(self.walk(disk, RecordWalk::of_entries(owner, span.lsn..span.end()), visit)?.damage);
         }
         Ok(first)
     }
@@ -115,8 +124,10 @@ pub(super) fn visit_all(
     visit: &mut dyn FnMut(Item<'_>),
 ) -> Result<Vec<Finding>, OpenError> {
     let mut findings = Vec::new();
-    for (base, known) in
-        state.files.iter_from(Lsn(0)).filter(|(base, file)| file.holds > 0 && directory.has(*base))
+    for (base, known) in state
+        .files
+        .iter_from(Lsn(0))
+        .filter(|(base, file)| file.holds > 0 && directory.has(*base) && !file.is_foreign)
     {
         let Some(last) = known.summary.iter().flatten().last() else { continue };
         let at = if is_sorted(base) { base } else { name::summary_of(base) };
@@ -141,7 +152,8 @@ pub(super) fn visit_all(
             RecordFile::with(disk, options, at, |disk, open| {
                 let entries =
                     if is_sorted(base) { open.entries(disk, options, known, &mut record)? } else { None };
-                Ok(entries.or(open.walk(disk, (known.summary_start(base), last.end()), &mut record)?))
+                let summary = RecordWalk::of_summary(Owner::of(options), base, known);
+                Ok(entries.or(open.walk(disk, summary, &mut record)?.damage))
             })?
         } else {
             Some((at, "the file is missing".to_owned()))

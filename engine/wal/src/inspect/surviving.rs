@@ -9,12 +9,14 @@ use crate::format::{BATCH_HEADER_BYTES, BatchHeader, FOOTER_MAGIC, Footer, Segme
 use crate::options::Options;
 use crate::recovery::find_checkpoint::{bytes_at, load};
 use crate::recovery::open::{RecoveryReport, ScanResult, WalOpener};
-use crate::scan::directory::{NamedSegment, read_header, survey};
+use crate::scan::directory::{NamedSegment, read_header, read_header_of, survey};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
+use crate::scan::record_walk::RecordWalk;
 use crate::scan::salvage::{PieceKind, salvaged};
 use crate::scan::scanner::{check_records, footer_of, records_of};
 use crate::segment::name;
+use crate::segment::owner::Owner;
 use crate::state::replay::Replay;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -95,7 +97,9 @@ impl SurvivingEntries {
                 RecordFile::with(disk, &self.options, run[0].file, |disk, file| {
                     run.iter().try_for_each(|&FoundEntry { lsn, bytes, .. }| {
                         let mut keep = |_, _: &RecordHeader, payload: &[u8]| payloads.push(payload.to_vec());
-                        match file.walk(disk, (lsn, lsn.plus(bytes as u64)), &mut keep)? {
+                        let walk =
+                            RecordWalk::of_entries(Owner::of(&self.options), lsn..lsn.plus(bytes as u64));
+                        match file.walk(disk, walk, &mut keep)?.damage {
                             Some(_) => Err(OpenError::Missing { dir: self.options.dir.clone(), lsn }),
                             None => Ok(()),
                         }
@@ -114,6 +118,11 @@ impl SurvivingEntries {
         }
         for (lsn, spans) in leads.invalid {
             let Some(segment) = directory.names.iter().rfind(|name| name.base <= lsn) else { continue };
+            // An echo may name the last batch of a segment that was replaced by one of another WAL.
+            let header = read_header_of(disk, segment);
+            if header.is_ok_and(|(header, _)| Owner::of(&options).mismatch(&header).is_some()) {
+                continue;
+            }
             self.walk(disk, segment.base, lsn.plus(BATCH_HEADER_BYTES as u64))?;
             for item in
                 salvaged(&bytes_at(disk, &directory.names, lsn, options.batch_bytes_max)?, &spans, None)
@@ -192,15 +201,24 @@ impl SurvivingEntries {
     }
 
     /// Notes the whole records that lie back to back from `at` on, in the file at `base`. Returns where they end.
+    /// Nothing is noted if they end with the summary of another WAL.
     fn walk(&mut self, disk: &mut BlockingDisk<'_>, base: Lsn, mut at: Lsn) -> Result<Lsn, OpenError> {
         let (file, len) = disk.open(&self.options.dir.join(name::file(base)), OpenMode::Read)?;
-        let mut window = ReadAhead::new(file, len);
+        let (mut window, mut found) = (ReadAhead::new(file, len), Vec::new());
         while let Some(bytes) = record_bytes(window.view(disk, at.0 - base.0, 2 * HEADER_BYTES)?) {
-            if let Ok((record, _)) = RecordHeader::decode_record(window.view(disk, at.0 - base.0, bytes)?) {
-                self.note(base, at, &record);
+            match RecordHeader::decode_record(window.view(disk, at.0 - base.0, bytes)?) {
+                Ok((record, payload)) if Owner::of(&self.options).owns_record(&record, payload) => {
+                    found.push((at, record))
+                }
+                Ok(_) => {
+                    found.clear();
+                    break;
+                }
+                Err(_) => {}
             }
             at = at.plus(bytes as u64);
         }
+        found.iter().for_each(|(lsn, record)| self.note(base, *lsn, record));
         disk.close(file)?;
         Ok(at)
     }

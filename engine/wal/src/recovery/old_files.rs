@@ -3,6 +3,7 @@
 //! The checkpoint lists them, and the directory may differ from that list:
 //! - A listed file without live entries was reclaimed since.
 //! - A listed file with live entries is lost. The WAL opens, and reports these entries as damaged.
+//! - A listed file that was replaced by one of another WAL is lost in the same way.
 //! - An unlisted summary is removed, and written again.
 //! - An unlisted sorted file is the output of a pass that this checkpoint does not know. A newer checkpoint may list it,
 //!   so it awaits two further checkpoints like any source. While a listed file is lost, it stays: it may have the only
@@ -10,10 +11,11 @@
 
 use crate::error::{BatchDefect, Finding, OpenError, Verdict};
 use crate::recovery::open::WalOpener;
-use crate::scan::directory::WalDirectory;
+use crate::scan::directory::{NamedSegment, WalDirectory, read_header_of};
 use crate::scan::disk::BlockingDisk;
 use crate::segment::contents::Health;
 use crate::segment::name::{self, is_sorted};
+use crate::segment::owner::Owner;
 use crate::segment::table::{SegmentFile, SegmentTable};
 use std::path::PathBuf;
 use tidelog_io::OpenMode;
@@ -21,8 +23,8 @@ use tidelog_types::Lsn;
 use tidelog_types::limits::PAGE_BYTES;
 
 impl WalOpener<'_, '_> {
-    /// Compares the replayed table with the directory. The segments from `floor` on were read. Sorted files are not
-    /// opened, because there are thousands.
+    /// Compares the replayed table with the directory. The segments from `floor` on were read. There may be thousands of
+    /// others, so a node leaves it to its reads to notice files of another WAL.
     pub(super) fn check_old_files(
         &mut self,
         disk: &mut BlockingDisk<'_>,
@@ -30,6 +32,7 @@ impl WalOpener<'_, '_> {
         floor: Lsn,
         files: &mut SegmentTable,
     ) -> Result<(), OpenError> {
+        let checks_owner = self.looks_only || !Owner::of(self.options).tags_entries();
         let old = files.iter_from(Lsn(0)).filter(|(base, _)| *base < floor || is_sorted(*base));
         for (base, holds, expected, epoch) in
             Vec::from_iter(old.map(|(base, f)| (base, f.holds, f.end.0 - base.0, f.epoch)))
@@ -43,6 +46,10 @@ impl WalOpener<'_, '_> {
                 (false, _) => {
                     files.note_damage(base, Health::Missing);
                     (0, BatchDefect::Missing)
+                }
+                (true, 1..) if checks_owner && self.is_foreign(disk, base, files)? => {
+                    files.note_foreign(base);
+                    (0, BatchDefect::Foreign)
                 }
                 (true, 1..) if !is_sorted(base) => (length_of(disk, &file)?, BatchDefect::Short { expected }),
                 (true, _) => continue,
@@ -70,6 +77,28 @@ impl WalOpener<'_, '_> {
         Ok(())
     }
 
+    /// Whether the file at `base` cannot be trusted to be the one that the checkpoint lists.
+    fn is_foreign(
+        &self,
+        disk: &mut BlockingDisk<'_>,
+        base: Lsn,
+        files: &SegmentTable,
+    ) -> Result<bool, OpenError> {
+        let Some(known) = files.get(base) else { return Ok(false) };
+        let (owner, path) = (Owner::of(self.options), self.options.dir.join(name::file(base)));
+        if is_sorted(base) {
+            // Without tags only the summary names the owner, and an interrupted copy of another WAL's file has none.
+            return Ok(!owner.tags_entries() && length_of(disk, &path)? < known.written.0 - base.0);
+        }
+        match read_header_of(disk, &NamedSegment { base, path }) {
+            Ok((header, _)) => Ok(owner.mismatch(&header).is_some()
+                || (header.segment_seq, header.epoch) != (known.seq, known.epoch)),
+            Err(OpenError::Foreign { .. }) => Ok(true),
+            // A corrupt or unreadable header says nothing about the owner.
+            Err(_) => Ok(false),
+        }
+    }
+
     /// Adds the unlisted sorted files to the table, unused, until both checkpoints lie behind `end`. Returns the unlisted
     /// summaries.
     pub(super) fn adopt_unlisted(
@@ -79,7 +108,7 @@ impl WalOpener<'_, '_> {
         end: Lsn,
         files: &mut SegmentTable,
     ) -> Result<Vec<PathBuf>, OpenError> {
-        let is_complete = !self.report.findings.iter().any(|finding| finding.why == BatchDefect::Missing);
+        let is_complete = !self.report.findings.iter().any(|finding| finding.why.is_file_lost());
         for &base in &directory.sorted {
             if files.get(base).is_some() {
                 continue;

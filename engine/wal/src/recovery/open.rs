@@ -34,6 +34,7 @@ use crate::scan::scanner::{ScanEvent, Scanner, SegmentSource};
 use crate::scan::verdict::verdict;
 use crate::segment::allocator::RESERVED_SEGMENTS;
 use crate::segment::name::is_sorted;
+use crate::segment::owner::Owner;
 use crate::segment::table::SegmentFile;
 use crate::state::log_state::{InvalidBatch, ReplayedState};
 use crate::state::replay::Replay;
@@ -310,13 +311,8 @@ impl WalOpener<'_, '_> {
 
     /// Refuses a segment of another data directory, node or shard.
     fn own(&self, source: &SegmentSource) -> Result<(), OpenError> {
-        let pairs = [
-            ("data directory", source.header.store.0, self.options.store.0),
-            ("node", source.header.node.0, self.options.node.0),
-            ("shard", u64::from(source.header.shard.0), u64::from(self.options.shard.0)),
-        ];
-        match pairs.iter().find(|p| p.1 != p.2) {
-            Some(&(field, found, expected)) => Err(foreign(&source.path, field, found, expected)),
+        match Owner::of(self.options).mismatch(&source.header) {
+            Some((field, found, expected)) => Err(foreign(&source.path, field, found, expected)),
             None => Ok(()),
         }
     }

@@ -116,7 +116,7 @@ pub(crate) fn read_header(
 }
 
 /// The header and the length of the file.
-fn read_header_of(
+pub(crate) fn read_header_of(
     disk: &mut BlockingDisk<'_>,
     name: &NamedSegment,
 ) -> Result<(SegmentHeader, u64), OpenError> {

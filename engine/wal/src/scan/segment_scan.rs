@@ -12,6 +12,7 @@ use crate::scan::record_walk::RecordWalk;
 use crate::scan::salvage::{PieceKind, salvaged};
 use crate::scan::scanner::{check_records, footer_of, records_of};
 use crate::segment::name::is_sorted;
+use crate::segment::owner::Owner;
 use crate::segment::table::SegmentFile;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{FixedMap, Incarnation, Lsn, PartitionId, Position, RecordHeader, RecordKind};
@@ -45,7 +46,7 @@ pub(crate) struct SegmentScan {
 impl SegmentScan {
     /// A scan of the file at `base`.
     pub(crate) fn new(options: &Options, base: Lsn, file: &SegmentFile) -> SegmentScan {
-        let records = is_sorted(base).then(|| RecordWalk::new(base, file.written));
+        let records = is_sorted(base).then(|| RecordWalk::of_sorted_file(Owner::of(options), base, file));
         SegmentScan {
             store: options.store,
             seq: file.seq,
@@ -97,11 +98,17 @@ impl SegmentScan {
         // A span grows only over adjacent records, because a damaged one may lie between others.
         let mut end = Lsn(0);
         walk.take(bytes, |lsn, record, _| {
+            if !record.kind.is_entry() {
+                return;
+            }
             let is_adjacent = std::mem::replace(&mut end, lsn.plus(record.record_bytes() as u64)) == lsn;
             let is_last = |log: &PartitionLog| log.spans.iter().rev().take(1).any(|span| span.end() == lsn);
             let grows = is_adjacent && self.found.get(&record.partition).is_some_and(is_last);
             self.entry(record, lsn, if grows { Lsn(0) } else { Lsn(u64::MAX) }, true);
         });
+        if walk.is_foreign {
+            self.found.clear();
+        }
         self.at = walk.extent(0).map_or(self.end, |(at, _)| at);
         self.records = Some(walk);
     }
@@ -206,6 +213,11 @@ impl SegmentScan {
 
     fn clear(&mut self, partition: PartitionId) {
         self.found.entry(partition).or_default().clear(&mut NoRefCounts);
+    }
+
+    /// Whether the scan has found a sorted file of another WAL. It then has no spans.
+    pub(crate) fn is_foreign(&self) -> bool {
+        self.records.as_ref().is_some_and(|walk| walk.is_foreign)
     }
 
     /// The spans that the scan found.

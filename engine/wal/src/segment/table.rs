@@ -54,6 +54,8 @@ pub(crate) struct SegmentFile {
     /// Whether part of the file was unreadable. Such a file is not recycled, because an unreadable page after the WAL's
     /// end would look like one that may have been acknowledged.
     pub(crate) unfit: bool,
+    /// Whether a file of [another WAL](super::owner) has taken its place. Nothing is read from it then.
+    pub(crate) is_foreign: bool,
     /// The pieces of its durable summary, in order, or `None` while its spans are in memory. There are none if no
     /// summary could be written.
     pub(crate) summary: Option<Box<[SummaryPiece]>>,
@@ -255,6 +257,12 @@ impl SegmentTable {
             }
         });
         self.get_mut(base).into_iter().for_each(|file| file.unfit = true);
+    }
+
+    /// Records that a file of another WAL has taken the place of the file at `base`, which is therefore missing.
+    pub(crate) fn note_foreign(&mut self, base: Lsn) {
+        self.note_damage(base, Health::Missing);
+        self.get_mut(base).into_iter().for_each(|file| file.is_foreign = true);
     }
 
     /// Records that the batches of a segment end at `end`.

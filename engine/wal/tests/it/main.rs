@@ -6,6 +6,7 @@ mod cycles;
 mod damage;
 mod evidence;
 mod faults;
+mod foreign_files;
 mod forget;
 mod golden;
 mod kernel;

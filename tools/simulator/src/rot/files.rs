@@ -23,6 +23,8 @@ pub(super) enum FileDamage {
     Unreadable,
     /// The file is gone. Its node must be down.
     Missing,
+    /// A file of another cluster with the same name and layout takes its place.
+    Foreign,
 }
 
 impl FileDamage {
@@ -32,15 +34,27 @@ impl FileDamage {
             FileDamage::Flip => world.flip(node, path, at),
             FileDamage::Unreadable => world.make_unreadable(node, path, at / PAGE * PAGE, PAGE),
             FileDamage::Missing => world.remove(node, path),
+            FileDamage::Foreign => world.read_raw(node, path).is_some_and(|mut bytes| {
+                platter::make_foreign(&mut bytes);
+                world.write_raw(node, path, 0, &bytes)
+            }),
         }
     }
 }
 
 /// The report names, in the order of [`FileDamage`].
-pub(super) const OF_SORTED: [&str; 3] =
-    ["damage: byte of a sorted file", "damage: page of a sorted file", "damage: sorted file missing"];
-pub(super) const OF_SUMMARY: [&str; 3] =
-    ["damage: byte of a summary", "damage: page of a summary", "damage: summary missing"];
+pub(super) const OF_SORTED: [&str; 4] = [
+    "damage: byte of a sorted file",
+    "damage: page of a sorted file",
+    "damage: sorted file missing",
+    "damage: sorted file of another cluster",
+];
+pub(super) const OF_SUMMARY: [&str; 4] = [
+    "damage: byte of a summary",
+    "damage: page of a summary",
+    "damage: summary missing",
+    "damage: summary of another cluster",
+];
 
 /// The record of the damaged files.
 #[derive(Debug, Default)]

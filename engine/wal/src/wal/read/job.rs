@@ -1,7 +1,7 @@
 //! A read of older entries from the disk: which bytes it reads, and which records it takes from them.
 //!
 //! A read fetches the pages of its spans in one file, with one operation for each extent. It may return fewer entries than requested, but at
-//! least one. Each record is verified (both checksums, partition, index, generation) and compared with the index as it
+//! least one. Each record is verified (both checksums, cluster, partition, index, generation) and compared with the index as it
 //! is when the bytes arrive, so entries that were truncated meanwhile are not returned.
 
 use crate::event::{ReadId, RecordRun, Sweep};
@@ -9,6 +9,7 @@ use crate::index::partition::PartitionLog;
 use crate::index::seek::Seek;
 use crate::index::span::{EntryLocation, LookupSpan};
 use crate::scan::segment_scan::SegmentScan;
+use crate::segment::owner::{FOREIGN_FILE, Owner};
 use crate::segment::table::SummaryPiece;
 use bytes::Bytes;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
@@ -268,7 +269,7 @@ impl ReadJob {
 
     /// Takes the records out of the first extent's bytes and the fetched ones. If a search skips all of them, the run is empty and begins behind
     /// them.
-    pub(crate) fn extract(&self, first: &Bytes) -> Result<RecordRun, DamagedEntries> {
+    pub(crate) fn extract(&self, owner: Owner, first: &Bytes) -> Result<RecordRun, DamagedEntries> {
         let mut run = RecordRun {
             first: self.first,
             last: Index::ZERO,
@@ -304,6 +305,9 @@ impl ReadJob {
                     && header.index == expected
                     && header.generation == span.generation
                 {
+                    if !owner.owns_entry(&header) {
+                        return Err(damage(FOREIGN_FILE.into()));
+                    }
                     if expected == next && run.bytes == 0 && self.seek.is_some_and(|seek| seek.skips(&header))
                     {
                         next = next.next();

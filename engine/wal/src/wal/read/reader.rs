@@ -21,6 +21,7 @@ use crate::index::summary_cache::{Block, SummaryCache};
 use crate::scan::segment_scan::SegmentScan;
 use crate::segment::contents::Health;
 use crate::segment::name;
+use crate::segment::owner::{FOREIGN_FILE, Owner};
 use crate::segment::table::{SegmentFile, SummaryPiece};
 use crate::wal::operations::PendingOp;
 use crate::wal::read::context::ReadContext;
@@ -354,7 +355,7 @@ impl WalReader {
             match extents.find(&job, cx.core.clock.now) {
                 Some((part, bytes)) => {
                     // If the cached bytes are damaged, read them from the disk again.
-                    if let Ok(run) = part.extract(&bytes) {
+                    if let Ok(run) = part.extract(Owner::of(&cx.core.options), &bytes) {
                         return self.extracted(cx, job, RecordRun { read_bytes: 0, ..run });
                     }
                 }
@@ -400,6 +401,11 @@ impl WalReader {
         self.in_flight += 1;
         if job.shared {
             self.extents.begin(&job);
+        }
+        if cx.core.files.get(job.base).is_some_and(|file| file.is_foreign) {
+            let (subject, message) = (cx.core.path_of(job.base).display().to_string(), FOREIGN_FILE.into());
+            let error = IoError { kind: IoErrorKind::NotFound, operation: "read", subject, message };
+            return self.missing(cx, job, error, FOREIGN_FILE);
         }
         if cx.core.open.get(job.base).is_some() {
             return self.submit_read(cx, job);
@@ -459,14 +465,14 @@ impl WalReader {
             }
             Ok(_) => self.end_read(cx, job, Err(ReadError::Closed)),
             Err(error) if error.kind == IoErrorKind::NotFound && !cx.core.failed => {
-                self.missing(cx, job, error)
+                self.missing(cx, job, error, "the file is missing")
             }
             Err(e) => self.end_read(cx, job, Err(ReadError::Io(e))),
         }
     }
 
-    /// Ends the read of a file that is gone. A missing summary is treated like a damaged one.
-    fn missing(&mut self, cx: &mut ReadContext<'_>, job: ReadJob, error: IoError) {
+    /// Ends the read of a file that is gone, or was replaced by one of another WAL. A missing summary is treated like a damaged one.
+    fn missing(&mut self, cx: &mut ReadContext<'_>, job: ReadJob, error: IoError, reason: &str) {
         let is_summary = name::owner(job.base) != job.base;
         cx.core
             .files
@@ -485,7 +491,7 @@ impl WalReader {
             .filter(|run| run.0 == index)
             .map_or(job.reaches(), |run| run.1);
         let (file, through) = (cx.core.path_of(job.base), log.last_of_generation(index, last).max(index));
-        let why = "the file is missing".into();
+        let why = reason.into();
         self.end_read(cx, job, Err(ReadError::Damaged { file, offset: 0, partition, index, through, why }));
     }
 
@@ -594,7 +600,7 @@ impl WalReader {
         if job.shared {
             self.extents.keep(job.extent, data.clone(), cx.core.clock.now);
         }
-        let result = job.extract(&data).map_err(|damage| ReadError::Damaged {
+        let result = job.extract(Owner::of(&cx.core.options), &data).map_err(|damage| ReadError::Damaged {
             file: cx.core.path_of(job.base),
             offset: damage.lsn.0 - job.base.0,
             partition: job.partition,
@@ -636,7 +642,12 @@ impl WalReader {
                     job.stage = ReadStage::Segment(scan);
                     return self.submit_read(cx, job);
                 }
-                self.summaries.insert(job.base, Block::SegmentSpans(Arc::new(scan.spans())));
+                if scan.is_foreign() {
+                    tracing::error!(file = %cx.core.path_of(job.base).display(), "{FOREIGN_FILE}; its entries count as corrupt");
+                    cx.core.files.note_foreign(job.base);
+                } else {
+                    self.summaries.insert(job.base, Block::SegmentSpans(Arc::new(scan.spans())));
+                }
                 job.stage = ReadStage::Segment(scan);
                 self.release(cx, &job);
                 self.plan_read(cx, job);

@@ -12,6 +12,7 @@ use crate::error::ReadError;
 use crate::event::WalEvent;
 use crate::event::{ReadId, RecordRun};
 use crate::index::span::EntryLocation;
+use crate::segment::owner::Owner;
 use crate::wal::read::job::{DamagedEntries, ReadJob, ReadPurpose};
 use crate::wal::scrub::verifier::Verifier;
 use crate::wal::wal_core::WalCore;
@@ -132,7 +133,7 @@ impl Scrubber {
             self.todo.push_front((job.partition, job.first, job.wanted));
             return None;
         }
-        match job.extract(&data) {
+        match job.extract(Owner::of(&core.options), &data) {
             Ok(run) => self.entries_read(core, &job, run),
             Err(damage) => self.damage_found(core, &job, damage),
         }

@@ -4,6 +4,7 @@ use super::{CHUNK_BYTES, PAUSE_MIN, ScrubPhase, Scrubber};
 use crate::scan::record_walk::RecordWalk;
 use crate::segment::contents::Health;
 use crate::segment::name;
+use crate::segment::owner::Owner;
 use crate::wal::read::job::ReadJob;
 use crate::wal::wal_core::WalCore;
 use tidelog_types::Lsn;
@@ -25,9 +26,10 @@ impl Scrubber {
         if std::mem::replace(&mut self.at, base) != base {
             self.records = None;
         }
-        let end =
-            file.summary.iter().flatten().last().filter(|_| file.contents.live > 0).map(|piece| piece.end());
-        let walk = end.map(|end| self.records.get_or_insert(RecordWalk::new(file_of(base), end)));
+        let new_walk =
+            if name::is_sorted(base) { RecordWalk::of_sorted_file } else { RecordWalk::of_summary };
+        let walk = (file.contents.live > 0)
+            .then(|| self.records.get_or_insert_with(|| new_walk(Owner::of(&core.options), base, file)));
         let Some((extent, bytes)) = walk.and_then(|walk| walk.extent(CHUNK_BYTES)) else {
             (self.at, self.records) = (base.plus(1), None);
             return None;

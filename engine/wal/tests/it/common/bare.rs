@@ -1,7 +1,7 @@
 //! A WAL whose entries follow from their positions. Unlike those of [`super::Rig`], its checkpoints hold no payloads, so
 //! they are as small and as frequent as a node's.
 
-use super::{DIR, NODE, keys, tiny};
+use super::{DIR, NODE, STORE, keys, tiny};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_io::{Foreground, Io, Op, OpenMode, Wait};
@@ -236,8 +236,10 @@ impl Bare {
     fn entry(&self, partition: u64, previous: Position, generation: Generation) -> (RecordHeader, Vec<u8>) {
         let (index, (offset, timestamp)) =
             (previous.index.next(), keys(Position::new(previous.index.next(), generation)));
+        // WALs with another identity have other payloads.
+        let salt = self.options.store.0 ^ STORE;
         let payload = vec![
-            partition.wrapping_mul(31).wrapping_add(index.0 * 7 + generation.0) as u8;
+            partition.wrapping_mul(31).wrapping_add(index.0 * 7 + generation.0 + salt) as u8;
             (self.size)(partition, index.0)
         ];
         let header = RecordHeader {

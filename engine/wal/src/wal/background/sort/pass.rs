@@ -18,6 +18,7 @@ use crate::index::partition::{PartitionLog, SegmentRefCounts};
 use crate::index::span::SegmentRef;
 use crate::segment::contents::{Health, Layout};
 use crate::segment::file_writer::FileWriter;
+use crate::segment::owner::Owner;
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -181,7 +182,9 @@ impl Pass {
                 *loader = None;
                 Need::Step
             }
-            None => reader.step(base, budget, &mut |record| output.copy(base, record)),
+            None => {
+                reader.step(Owner::of(&core.options), base, budget, &mut |record| output.copy(base, record))
+            }
         };
         if need == Need::Nothing
             && let Stage::Copy { output, .. } = std::mem::replace(&mut self.stage, Stage::Sync(Vec::new()))
@@ -227,7 +230,8 @@ impl Pass {
             }
         });
         for (base, partition, first, last, generation) in found {
-            let why = "its record is not whole, or the file is missing".into();
+            let why =
+                "its record is corrupt, or the file is missing or belongs to another data directory".into();
             let error = ReadError::Damaged {
                 file: core.path_of(base),
                 offset: 0,

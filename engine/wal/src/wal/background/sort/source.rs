@@ -1,7 +1,7 @@
 //! Reading a source of a pass: first the spans of its live entries, and then their records.
 //!
 //! Neither type does I/O. Each names the bytes that it needs next, and works in steps that a budget bounds. A record is
-//! taken only from a span that the index still points to, and only if it is whole. Other entries are skipped: their
+//! taken only from a span that the index still points to, and only if it is whole and belongs to this WAL. Other entries are skipped: their
 //! refs stay with the source, which is how a pass finds damage.
 
 use super::choice::Source;
@@ -9,6 +9,7 @@ use crate::format::Boundary;
 use crate::index::span::LookupSpan;
 use crate::scan::segment_scan::SegmentScan;
 use crate::segment::name;
+use crate::segment::owner::Owner;
 use crate::wal::read::job::REPEATS_MAX;
 use crate::wal::read::reader::verified_piece;
 use crate::wal::wal_core::WalCore;
@@ -212,6 +213,7 @@ impl RecordReader {
     /// Passes the records of one more span to `copy`. A record that it refuses is offered again in the next step.
     pub(super) fn step(
         &mut self,
+        owner: Owner,
         base: Lsn,
         budget: &mut usize,
         copy: &mut dyn FnMut(LiveRecord<'_>) -> bool,
@@ -227,7 +229,7 @@ impl RecordReader {
         let Some(loaded) = &mut self.loaded else {
             return Need::pages(base, live.span.lsn, end.unwrap_or(live.span.end()));
         };
-        if loaded.walk(live, budget, copy) {
+        if loaded.walk(owner, live, budget, copy) {
             spans.pop_front();
         }
         Need::Step
@@ -254,6 +256,7 @@ impl LoadedExtent {
     /// Offers the live records of a span to `copy`. Returns `false` if it refused one, with which `live` then begins.
     fn walk(
         &mut self,
+        owner: Owner,
         live: &mut LiveSpan,
         budget: &mut usize,
         copy: &mut dyn FnMut(LiveRecord<'_>) -> bool,
@@ -271,6 +274,7 @@ impl LoadedExtent {
             };
             let is_next = found.is_entry_at(partition, Position::new(live.first, span.generation));
             let whole = if is_next { RecordHeader::decode_record(rest).ok() } else { None };
+            let whole = whole.filter(|(header, _)| owner.owns_entry(header));
             // A damaged header hides the records behind it.
             *verified = *verified || whole.is_some() || RecordHeader::decode(rest).is_ok();
             if !*verified {
