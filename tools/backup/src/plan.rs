@@ -35,6 +35,9 @@ pub struct RestoreOptions {
     pub until: Option<ReplicatedMs>,
     /// Whether records may be missing, because no backup has them or their files are gone. Each affected partition gets a warning.
     pub allow_gaps: bool,
+    /// Whether a log that needs a state machine is opened although none of its replicas runs one. Later backups and trims
+    /// then treat it as a log without a state.
+    pub allow_missing_state: bool,
     /// Whether records from the future get the present time.
     pub clamp_times: bool,
     /// Whether the restore begins although the disks seem too small.
@@ -78,6 +81,8 @@ pub(crate) struct PartitionPlan {
     pub(crate) saved: SavedPartition,
     /// They follow each other without a gap, from the start or an earlier offset to the end or a later one.
     pub(crate) chunks: Vec<Chunk>,
+    /// Whether the original partition fed a state machine. A point-in-time restore may replay it without a snapshot.
+    pub(crate) needs_state_machine: bool,
     /// The reason why it may lack records that it had at the wanted time.
     gap: Option<String>,
 }
@@ -305,7 +310,12 @@ impl Planner<'_> {
 
     /// Plans a partition as it was saved. Its chunks lead back towards `floor`.
     async fn whole(&self, saved: &SavedPartition, floor: Offset) -> Result<PartitionPlan> {
-        let mut plan = PartitionPlan { saved: saved.clone(), chunks: saved.listed_chunks(), gap: None };
+        let mut plan = PartitionPlan {
+            saved: saved.clone(),
+            chunks: saved.listed_chunks(),
+            needs_state_machine: saved.state.is_some(),
+            gap: None,
+        };
         let mut chains = Chains::new([]);
         if plan.chunks.is_empty() && !self.manifest.is_of_0_1() {
             chains = Chains::new(&self.sequence.files(&saved.dir).await?.0);
@@ -399,6 +409,7 @@ impl Planner<'_> {
             cursors.truncate(tidelog_types::limits::CURSORS_MAX);
             plan.saved.state = state;
         }
+        plan.needs_state_machine = saved.state.is_some() || plan.saved.state.is_some();
         // Records that were appended after the base, and lost before the next backup, leave no trace but a new era. A
         // partition that a restore has created since the base has skipped more of them.
         let eras = saved.bounds.era.0.saturating_sub(then.bounds.era.0);

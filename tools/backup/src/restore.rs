@@ -2,8 +2,9 @@
 //!
 //! 1. The cluster is compared with the plan, and [`crate::preflight`] checks the rest. Nothing has changed so far.
 //! 2. The consistent core begins a later era, revoked clients are shut out, and the logs are created as being restored.
-//! 3. The partitions import their entries, and begin a later era. Their state machines install their states.
-//! 4. The keys, quotas and grants are written, and the logs are opened.
+//! 3. The catalog learns that the partitions with a state have state machines. From then on it protects their states.
+//! 4. The partitions import their entries, and begin a later era. Their state machines install their states.
+//! 5. The keys, quotas and grants are written, and the logs are opened.
 //!
 //! The cluster's own state says how far an earlier call has come. The restore of one log leaves the core's era, keys and
 //! accounts alone.
@@ -12,12 +13,13 @@ use crate::manifest::{ERAS_SKIPPED, SavedCore};
 use crate::nodes::Nodes;
 use crate::plan::{ImportStep, LogPlan, PartitionPlan, Plan, RestoreOptions, runs};
 use crate::preflight::{NodeSpace, Rehearsal, check_clocks, check_files};
-use crate::remote::{CORE, RemotePartition, random};
+use crate::remote::{CORE, RemotePartition, random, sleep};
 use crate::{COPIES_MAX, Error, Progress, REQUESTS_MAX, Result, Store, each};
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join};
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::time::Duration;
 use tidelog_client::Client;
 use tidelog_client::errors::LogRefusal;
 use tidelog_client::logs::{LogInfo, LogState};
@@ -27,6 +29,9 @@ use tidelog_types::{Authority, Era, LogName, Offset, Offsets, RecordHeader, Repl
 
 /// The most attempts at a command. The client does not repeat every one whose outcome is unknown.
 const ATTEMPTS_MAX: u32 = 4;
+/// The pause between two looks for state machines in the catalog, and the most looks in a row that find no new one.
+const MACHINES_PAUSE: Duration = Duration::from_millis(500);
+const MACHINES_LOOKS_MAX: u32 = 20;
 
 /// The result of a restore, or the plan of a dry run.
 #[derive(Clone, Debug, Serialize)]
@@ -86,7 +91,7 @@ pub async fn restore(
     let mut warnings = std::mem::take(&mut plan.warnings);
     if !options.dry_run {
         let time_max = options.clamp_times.then(|| ReplicatedMs(nodes.now_ms()));
-        warnings.extend(target.carry_out(&plan, store, time_max, progress).await?);
+        warnings.extend(target.carry_out(&plan, store, options, time_max, progress).await?);
     }
     let logs = plan.logs.iter().map(|LogPlan { name, spec, partitions, .. }| RestoredLog {
         name: name.clone(),
@@ -191,6 +196,7 @@ impl<'a> RestoreTarget<'a> {
         &self,
         plan: &Plan,
         store: &Store,
+        options: &RestoreOptions,
         time_max: Option<ReplicatedMs>,
         progress: &dyn Progress,
     ) -> Result<Option<String>> {
@@ -206,11 +212,14 @@ impl<'a> RestoreTarget<'a> {
         let fillings =
             each(REQUESTS_MAX, partitions.map(|(plan, remote)| PartitionRestore::begin(plan, remote)))
                 .await?;
+        if !options.allow_missing_state {
+            await_state_machines(client, &fillings).await?;
+        }
         let steps = fillings.iter().flat_map(PartitionRestore::steps);
         progress.stage("restoring", steps.map(|step| step.file.content_bytes()).sum());
         each(COPIES_MAX, fillings.iter().map(|filling| filling.fill(store, time_max, progress))).await?;
         each(REQUESTS_MAX, fillings.iter().map(PartitionRestore::finish)).await?;
-        let unused = each(REQUESTS_MAX, fillings.iter().map(PartitionRestore::await_state)).await?;
+        let unused = each(REQUESTS_MAX, fillings.iter().map(|filling| filling.await_state(options))).await?;
         let owned = unfinished().filter(|(plan, log)| plan.owner != log.owner);
         let owners = owned.map(|(plan, log)| Command::RestoreOwner { log: log.id, owner: plan.owner });
         command_all(client, owners.chain(core.into_iter().flat_map(SavedCore::commands))).await?;
@@ -256,6 +265,27 @@ impl<'a> RestoreTarget<'a> {
         let opened = self.command(&log.name, Command::alter_log(log.id, Some(log.version), spec)).await?;
         opened.map(drop).ok_or_else(|| deleted(&log.name))
     }
+}
+
+/// Waits until the catalog knows a state machine for each partition that needs one.
+///
+/// Only a replica that runs the state machine can tell the catalog. Without that report, the cluster would take the partition
+/// for a log without a state, so a backup would leave the state out, and a trim would delete its only copy.
+async fn await_state_machines(client: &Client, partitions: &[PartitionRestore<'_>]) -> Result<()> {
+    let mut waiting = Vec::from_iter(partitions.iter().filter(|it| it.plan.needs_state_machine));
+    let mut looks = 0;
+    while let Some(first) = waiting.first() {
+        if looks == MACHINES_LOOKS_MAX {
+            return Err(first.missing_state_machine());
+        }
+        let (before, (core, _)) = (waiting.len(), RemotePartition::core(client).read_core().await?);
+        waiting.retain(|it| !core.map().held(it.remote.id).is_some_and(|held| held.machines.fed));
+        looks = if waiting.len() < before { 0 } else { looks + 1 };
+        if !waiting.is_empty() {
+            sleep(client, MACHINES_PAUSE).await;
+        }
+    }
+    Ok(())
 }
 
 /// Fails unless a log is being deleted, or is `default` and has never had a record.
@@ -347,16 +377,25 @@ impl<'a> PartitionRestore<'a> {
         self.remote.operate(era_after(self.plan.era())).await.map(drop)
     }
 
-    /// Waits until the state is installed. Returns a warning if the partition has no state machine for it.
-    async fn await_state(&self) -> Result<Option<String>> {
+    /// Waits until the state is installed. Returns a warning if the options allow that no state machine has taken it.
+    async fn await_state(&self, options: &RestoreOptions) -> Result<Option<String>> {
         let Some(state) = &self.plan.saved.state else { return Ok(None) };
         let is_installed = self.remote.await_state(state.end).await.map_err(|error| Error::Refused(format!("a state was not installed: {error}. Mend the program and repeat the restore, or run `tidelog restore --abort`")))?;
-        Ok((!is_installed).then(|| {
-            format!(
-                "{} has a state, and no state machine has taken it. Do not trim the log until one has",
+        match is_installed {
+            true => Ok(None),
+            false if options.allow_missing_state => Ok(Some(format!(
+                "{} has a state, and no state machine has taken it. Until one has, backups of this cluster do not contain that state, and a trim deletes it",
                 self.remote.subject
-            )
-        }))
+            ))),
+            false => Err(self.missing_state_machine()),
+        }
+    }
+
+    fn missing_state_machine(&self) -> Error {
+        Error::Refused(format!(
+            "no replica runs the state machine of {}, so its state would be lost. Start the application on these nodes and repeat the restore, or add --allow-missing-state to restore only the records",
+            self.remote.subject
+        ))
     }
 }
 

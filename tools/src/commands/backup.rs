@@ -172,6 +172,9 @@ pub(crate) struct RestoreArgs {
     /// Go on although records are in no backup, or their files are missing
     #[arg(long)]
     allow_gaps: bool,
+    /// Restore a log that has a state although no replica runs its state machine. Later backups do not contain that state
+    #[arg(long)]
+    allow_missing_state: bool,
     /// Give the present time to records whose timestamps lie in the future
     #[arg(long)]
     clamp_times: bool,
@@ -408,7 +411,7 @@ fn prune(
 
 pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
     let RestoreArgs { backup, until, allow_gaps, clamp_times, ignore_space, dry_run, output, .. } = args;
-    let client = args.client.connect()?;
+    let (client, allow_missing_state) = (args.client.connect()?, args.allow_missing_state);
     let log = args.log.map(|log| (log.to_string(), String::from(args.new_name.unwrap_or(log))));
     let Some(from) = args.from.filter(|_| !args.abort) else {
         let deleted =
@@ -422,8 +425,17 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
         return Ok(Exit::Done);
     };
     let caller = args.client.cluster.tls.client_name();
-    let options =
-        RestoreOptions { caller, backup, log, until, allow_gaps, clamp_times, ignore_space, dry_run };
+    let options = RestoreOptions {
+        caller,
+        backup,
+        log,
+        until,
+        allow_gaps,
+        allow_missing_state,
+        clamp_times,
+        ignore_space,
+        dry_run,
+    };
     let restored =
         block_on(tidelog_backup::restore(&client, &args.keys.open(&from)?, &options, &CopyProgress::new()));
     let restored = restored.map_err(|error| match may_pass(&error) {

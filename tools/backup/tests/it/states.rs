@@ -6,6 +6,7 @@ use crate::rig::{
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use tidelog::embedded::MachineFactory;
 use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, Stored};
@@ -249,6 +250,52 @@ fn a_backup_waits_for_a_snapshot_and_a_restore_for_its_installation() {
     let mut other = cluster(1, 5, hashes(Kind::InMemory, 8));
     fails_with(destination.restore(&mut other, RestoreOptions::default()), "another format");
     assert!(other.run(other.client().cluster().list_logs()).unwrap()[0].settings.is_restoring());
-    let restored = destination.restore(&mut cluster(1, 5, no_machines), RestoreOptions::default()).unwrap();
-    assert!(restored.warnings[0].contains("no state machine has taken it"));
+}
+
+/// Regression: the log was opened on log-only nodes, and their backups were complete without the state.
+#[test]
+fn restore_does_not_open_a_log_until_its_state_machine_runs() {
+    let (mut old, first, node) = (cluster(1, 0, hashes(Kind::InMemory, 4)), Destination::new(), NodeId(1));
+    let log = create(&mut old, "sums", LogOptions::until_trimmed());
+    append(&mut old, &log, 4, 10);
+    old.run(log.trim(Offset(7))).unwrap();
+    first.back_up(&mut old);
+
+    let (is_embedded, mut hashing) = (Arc::new(AtomicBool::new(false)), hashes(Kind::InMemory, 4));
+    let runs = is_embedded.clone();
+    let machines = move |node| if runs.load(Ordering::Relaxed) { hashing(node) } else { no_machines(node) };
+    let (mut new, second) = (cluster(1, 5, machines), Destination::new());
+    fails_with(first.restore(&mut new, only("sums", "sums")), "no replica runs the state machine");
+    assert_eq!(Destination::new().back_up(&mut new).left_out, ["sums"]);
+
+    new.kill(node);
+    is_embedded.store(true, Ordering::Relaxed);
+    new.start(node);
+    first.restore(&mut new, only("sums", "sums")).unwrap();
+    second.back_up(&mut new);
+    let mut last = cluster(1, 10, hashes(Kind::InMemory, 4));
+    second.restore(&mut last, only("sums", "sums")).unwrap();
+    let restored = open(&mut last, "sums");
+    assert_eq!(hash(&mut last, &restored, node), hash(&mut old, &log, node));
+}
+
+#[test]
+fn restore_without_the_state_machine_needs_the_operators_consent() {
+    let (mut old, destination) = (cluster(1, 0, hashes(Kind::InMemory, 4)), Destination::new());
+    let log = create(&mut old, "sums", LogOptions::until_trimmed());
+    append(&mut old, &log, 2, 10);
+    let records = content(&mut old, &log);
+    append(&mut old, &log, 2, 10);
+    destination.back_up(&mut old);
+    let mut new = cluster(1, 5, no_machines);
+    // The only snapshot is too new for this time, so the state machine would replay the records.
+    let earlier = RestoreOptions { until: Some(records[0].1), ..only("sums", "earlier") };
+    for (options, warns) in [(only("sums", "sums"), true), (earlier, false)] {
+        fails_with(destination.restore(&mut new, options.clone()), "--allow-missing-state");
+        let restored =
+            destination.restore(&mut new, RestoreOptions { allow_missing_state: true, ..options }).unwrap();
+        assert_eq!(restored.warnings.iter().any(|it| it.contains("no state machine has taken it")), warns);
+    }
+    let restored = open(&mut new, "sums");
+    assert_eq!(content(&mut new, &restored), content(&mut old, &log));
 }
