@@ -17,8 +17,9 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog status --cluster 127.0.0.1:7101 --partitions
   tidelog status --cluster 127.0.0.1:7101 --output json
 
-One address is enough: the other nodes of the cluster are found through it. Exit code 1 if a node does not answer, does not \
-serve or has a full disk, or if a partition is not served. `tidelog cluster health` also fails if something is slow or at risk.";
+One address is enough: the other nodes of the cluster are found through it. Exit code 1 if a member does not answer, does not \
+serve or has a full disk, or if a partition is not served. An address that belongs to no member, such as that of a removed node, \
+is only noted. `tidelog cluster health` also fails if something is slow or at risk.";
 
 const FINDINGS_SHOWN: usize = 8;
 /// Most waits of one kind that the text shows for a node: in the summary, and with the partitions.
@@ -60,7 +61,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    Ok(if health.serves() && lines.iter().all(|line| line.reachable) { Exit::Done } else { Exit::Failed })
+    Ok(if health.serves() { Exit::Done } else { Exit::Failed })
 }
 
 /// Sets each replica's lag: the distance of its high-water mark from the highest one seen.

@@ -121,10 +121,13 @@ fn wrong_requests_are_refused_in_words() {
     );
     assert_eq!((said.code, &said.json()[0]["outcome"]), (1, &json!("refused")), "{said:?}");
     assert!(said.stdout.contains(&nobody) && said.stdout.contains("refused"), "{said:?}");
+    // Regression: the address of a removed node made `status` fail for ever, which blocked rolling restarts.
+    cluster.wait_served();
+    assert_eq!(tidelog(&["status", "--cluster", &nobody]).code, 1);
     let contact = format!("{nobody},{}", cluster.address(1));
     let said = tidelog(&["status", "--cluster", &contact, "--output", "json"]);
     let lines = said.json();
-    assert_eq!((said.code, &lines[0]["reachable"], &lines[1]["reachable"]), (1, &json!(false), &json!(true)));
+    assert_eq!((said.code, &lines[0]["reachable"], &lines[1]["reachable"]), (0, &json!(false), &json!(true)));
     assert_eq!(lines[0]["address"], json!(nobody));
 }
 
