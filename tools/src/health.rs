@@ -74,7 +74,7 @@ fn advice(kind: &str) -> &'static str {
         "restoring" => "Repeat `tidelog restore` if it was interrupted.",
         "no_answer" => "Check --cluster and --cluster-name.",
         "stray_address" => "Take it out of --cluster.",
-        "disk_full" => "Free space, or run `tidelog log trim`.",
+        "disk_full" | "disk_low" => "Free space, or run `tidelog log trim`.",
         "node_slow" => "Check the host's processors, its swap and the limits of the process.",
         "disk_slow" => "Check the disk. `tidelog node drain` takes the load off the node.",
         "clock_skew" => "Correct the clock. If it is right, run `tidelog cluster accept-time`.",

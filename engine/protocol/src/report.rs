@@ -279,6 +279,8 @@ pub enum SymptomKind {
     AcceptsPlain,
     /// The cluster has had a complete backup, but not for a long time.
     BackupOld,
+    /// The disk is nearly full, but the WAL still accepts appends.
+    DiskLow,
     /// A kind that only a later version knows.
     #[default]
     #[serde(other)]
@@ -287,8 +289,9 @@ pub enum SymptomKind {
 
 impl SymptomKind {
     /// The kinds that this version reports, with their names in JSON, metrics and the log.
-    pub const NAMES: [(SymptomKind, &str); 14] = [
+    pub const NAMES: [(SymptomKind, &str); 15] = [
         (SymptomKind::DiskFull, "disk_full"),
+        (SymptomKind::DiskLow, "disk_low"),
         (SymptomKind::NodeSlow, "node_slow"),
         (SymptomKind::DiskSlow, "disk_slow"),
         (SymptomKind::ClockSkew, "clock_skew"),

@@ -47,6 +47,12 @@ impl NodeView {
         })
     }
 
+    /// Whether the replicas need more of the disk than the watermark `disk-high` allows.
+    pub(crate) fn is_above_disk_high(&self) -> bool {
+        let known = self.disk.zip(self.map.as_ref());
+        known.is_some_and(|(disk, map)| disk.used_percent > map.settings().disk_high_percent)
+    }
+
     /// Builds a shard's hello. `identity` must have the openings of the shard's own WAL.
     pub(crate) fn hello(&self, options: &Options, identity: &Identity) -> Hello {
         Hello {

@@ -72,6 +72,11 @@ impl SpaceMonitor {
         self.reported
     }
 
+    /// Whether the free space is too small for the WAL's next segments, as [`Self::observe`] has last found it.
+    pub(crate) fn is_low(&self) -> bool {
+        self.is_low
+    }
+
     /// The time since which the open WAL has been full.
     pub(crate) fn full_since(&self) -> Option<Monotonic> {
         self.full_since

@@ -266,6 +266,7 @@ impl Shard {
             steady: &self.steady,
             delays: std::mem::take(&mut self.meter.delays),
             is_full: self.state.lacks_space().is_some() || open.is_some_and(|open| open.wal.is_full()),
+            is_space_low: self.disk.space.is_low() || self.node.is_above_disk_high(),
             moves: map.into_iter().flat_map(|map| self.control.controller.waits(now, map)).collect(),
         };
         self.inbox.metrics.publish_report(self.monitor.complete(report, &scene));

@@ -41,6 +41,8 @@ pub(in crate::shard) struct SymptomInputs<'a> {
     pub(in crate::shard) steady: &'a SteadyClock,
     pub(in crate::shard) delays: Delays,
     pub(in crate::shard) is_full: bool,
+    /// Whether the disk lacks room for the next segments, or is above its high watermark.
+    pub(in crate::shard) is_space_low: bool,
     /// The waits of changes of members.
     pub(in crate::shard) moves: Vec<WaitStatus>,
 }
@@ -150,6 +152,11 @@ impl Monitor {
                 scene
                     .is_full
                     .then(|| format!("the disk is full ({} free), so appends are refused", about(free))),
+            ),
+            (
+                SymptomKind::DiskLow,
+                (scene.is_space_low && !scene.is_full)
+                    .then(|| format!("the disk is nearly full ({} free)", about(free))),
             ),
             (SymptomKind::NodeSlow, slow_turns),
             (SymptomKind::DiskSlow, self.slow_writes(&report, runs)),

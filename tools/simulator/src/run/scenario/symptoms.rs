@@ -1,7 +1,7 @@
 //! Symptoms: each fault is named on the right node, and on no other. The symptom ends with its cause.
 
 use super::*;
-use tidelog::status::SymptomKind::{self, ClockSkew, DiskSlow, NodeSlow, PeerUnreachable};
+use tidelog::status::SymptomKind::{self, ClockSkew, DiskLow, DiskSlow, NodeSlow, PeerUnreachable};
 
 impl Scenario {
     /// The symptoms of all nodes: the node, the kind, and the peer or 0.
@@ -79,6 +79,22 @@ fn a_slow_disk_is_named_although_it_never_stalls() {
             s.pass(ms(200));
         }
         assert_eq!((s.symptoms(), s.status(slow).stalls), (vec![(slow, DiskSlow, 0)], 0));
+        s.recover_from_symptoms();
+    });
+}
+
+/// Regression: the first symptom came when appends already failed.
+#[test]
+fn nearly_full_disk_is_reported_while_appends_succeed() {
+    scenario(|s| {
+        let (client, node) = (s.client(), s.leader(P0));
+        s.pass(secs(5));
+        let used: u64 = s.world.files(node).iter().map(|(_, bytes)| bytes).sum();
+        s.world.set_capacity(node, Some(used + (64 << 10)));
+        s.pass(secs(8));
+        assert_eq!(s.symptoms(), [(node, DiskLow, 0)]);
+        s.wait(client.append(P0)).unwrap();
+        s.world.set_capacity(node, None);
         s.recover_from_symptoms();
     });
 }
