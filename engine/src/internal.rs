@@ -23,7 +23,9 @@ pub mod adoption {
 
 /// The data directory.
 pub mod directory {
+    pub use crate::model::data_dir::CorruptFile;
     pub use crate::node::directory_checks::*;
+    pub use crate::node::dry_run::DryRun;
 }
 
 /// The engine on the caller's transport, and handles of a node that the caller drives itself.

@@ -12,6 +12,17 @@ use std::path::{Path, PathBuf};
 use tidelog_io::{DirectoryLock, Foreground, Io, IoErrorKind, LockError, Op};
 use tidelog_types::{PartitionId, ShardId};
 
+/// A file beside the WAL that is missing, unreadable or corrupt.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CorruptFile {
+    /// The file.
+    pub path: PathBuf,
+    /// The fault.
+    pub why: String,
+    /// Whether nothing else in the directory has its content. Otherwise the node does without it, and writes it again.
+    pub is_needed: bool,
+}
+
 /// A node's data directory, which need not exist.
 #[derive(Clone, Debug)]
 pub struct DataDir(PathBuf);

@@ -253,6 +253,18 @@ fn repair_identity(
     }
 }
 
+pub(super) fn check_feature_level(identity: &Identity, options: &Options) -> Result<(), Error> {
+    // The WAL may hold records of that level, and a node without peers has nobody else to refuse it.
+    if identity.feature_level > options.feature_level {
+        let why = format!(
+            "this program is too old: it speaks feature level {}, and the directory uses {} (`tidelog cluster raise`). Start the node with a newer version",
+            options.feature_level, identity.feature_level
+        );
+        return refuse(options, why);
+    }
+    Ok(())
+}
+
 fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
     if identity.cluster_name != options.cluster_name {
         let why = format!(
@@ -268,14 +280,7 @@ fn check(identity: &Identity, options: &Options) -> Result<(), Error> {
         );
         return refuse(options, why);
     }
-    // The WAL may hold records of that level, and a node without peers has nobody else to refuse it.
-    if identity.feature_level > options.feature_level {
-        let why = format!(
-            "this program is too old: it speaks feature level {}, and the directory uses {} (`tidelog cluster raise`). Start the node with a newer version",
-            options.feature_level, identity.feature_level
-        );
-        return refuse(options, why);
-    }
+    check_feature_level(identity, options)?;
     let shards = if options.shards == 0 { identity.shard_count } else { options.shards };
     let shards = u64::from(shards);
     for (what, directory, configured) in [

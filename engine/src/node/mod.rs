@@ -10,6 +10,7 @@
 pub(crate) mod adoption;
 mod coordinator;
 pub(crate) mod directory_checks;
+pub(crate) mod dry_run;
 mod shard_identity;
 mod subscriber;
 

@@ -92,7 +92,28 @@ pub(crate) fn open(
     if !names.contains(&marked) {
         return Err(SnapshotFault::Missing);
     }
-    SnapshotReader::open(fg, dir, expected, &AtomicBool::new(false))?.base().map(Some)
+    read_base(fg, dir, expected).map(Some)
+}
+
+/// Reads the base of a snapshot, and changes nothing.
+pub(crate) fn read_base(
+    fg: &mut Foreground<'_>,
+    dir: &Path,
+    expected: SnapshotHeader,
+) -> Result<SnapshotMeta, SnapshotFault> {
+    SnapshotReader::open(fg, dir, expected, &AtomicBool::new(false))?.base()
+}
+
+/// Reads a whole snapshot as [`install`] does, without a state machine.
+pub(crate) fn verify(
+    fg: &mut Foreground<'_>,
+    dir: &Path,
+    expected: SnapshotHeader,
+) -> Result<(), SnapshotFault> {
+    let ending = AtomicBool::new(false);
+    let mut reader = SnapshotReader::open(fg, dir, expected, &ending)?;
+    reader.base()?;
+    reader.verify_rest()
 }
 
 /// The snapshot that a state machine is to install.

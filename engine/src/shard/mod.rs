@@ -31,7 +31,7 @@ pub(crate) mod files;
 mod housekeeping;
 pub(crate) mod lifecycle;
 mod network;
-mod population;
+pub(crate) mod population;
 mod replicas;
 mod requests;
 mod status;

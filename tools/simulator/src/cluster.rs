@@ -266,9 +266,6 @@ impl Cluster {
         };
         let shared = SharedIo::new(self.world.node(id));
         let mut io = TapIo::new(shared.of(0));
-        if let Some((operation, moment)) = crash {
-            self.world.crash_at(id, operation, moment);
-        }
         let (machines, journal) = (self.profile.has_machines(id), node.journal.clone());
         let factory = || -> tidelog::embedded::MachineFactory {
             let journal = journal.clone();
@@ -286,6 +283,10 @@ impl Cluster {
                 .sum()
         };
         let before = errors(&self.world);
+        let start = tidelog::internal::directory::DryRun::of(&mut io, &options);
+        if let Some((operation, moment)) = crash {
+            self.world.crash_at(id, operation, moment);
+        }
         let page = |bytes: Vec<u8>| bytes.chunks(PAGE_BYTES).find_map(|page| Identity::decode(page).ok());
         let identity = self.world.read_raw(id, options.data_dir.file("identity", ShardId(0))).and_then(page);
         if self.statements.stale_files.contains(&id)
@@ -298,6 +299,7 @@ impl Cluster {
             &mut io,
             &options,
             identity.map_or(0, |identity| identity.wal_epoch.into()),
+            start,
         );
         let several = node.shards > 1;
         let mut ends = Vec::new();

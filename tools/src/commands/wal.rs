@@ -18,6 +18,7 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use tidelog::EngineError;
 use tidelog::internal::DataDir;
+use tidelog::internal::directory::DryRun;
 use tidelog::internal::identity::{CopyDamage, Identity, IdentityFile};
 use tidelog_io::{BackEnd, Foreground, Io, IoErrorKind, IoOptions, Op, Output, open_back_end};
 use tidelog_types::{RecordKind, ShardId};
@@ -40,12 +41,13 @@ filter, only the segments and batches with a matching record are shown. --from a
 indexes, and the control records that concern it. `at` is a byte position in the file, and `offsets` are those of the \
 records in an entry. Partitions are named by their ids, which `tidelog log describe` shows.")]
     Dump(DumpArgs),
-    /// Check every byte of the WAL, and report damage with file, offset, partition and index
+    /// Check every byte of the WAL, the snapshots and the other files that a start reads, and report corruption
     #[command(after_help = "Examples:
   tidelog wal verify data/n1
   tidelog wal verify data/n1 data/n2 data/n3 --output json
 
-Exit code 1 on damage: bytes that may belong to an acknowledged record are not whole. Two findings are reported and are no \
+Exit code 1 if a start would reject the directory, or on corruption: bytes that may belong to an acknowledged record, or to a \
+snapshot that replaces such records, are not intact. Two findings are reported and are no \
 failure. A torn or suspect tail is left by a crash; the next start deals with it. Superseded damage concerns records that are \
 no longer needed.\n\nThe node may run. The batch that it is writing then looks like a torn tail.")]
     Verify(VerifyArgs),
@@ -186,9 +188,8 @@ fn logs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
 /// Like [`identity`], for the data directory of a WAL. Each shard has a file of its own, which gives the WAL's last epoch.
 fn identity_of_wal(io: &mut dyn Io, log: &Path) -> Result<Option<Result<IdentityFile, String>>, Failure> {
     let Some(data_dir) = log.parent() else { return Ok(None) };
-    let shard = log.file_name().and_then(|name| name.to_str()?.strip_prefix("shard-")?.parse().ok());
-    let (mut node, shard) = match (identity(io, data_dir)?, shard) {
-        (Some(Ok(node)), Some(shard @ 1..)) => (node, ShardId(shard)),
+    let (mut node, shard) = match (identity(io, data_dir)?, shard_of(log)) {
+        (Some(Ok(node)), Some(shard @ ShardId(1..))) => (node, shard),
         (node, _) => return Ok(node),
     };
     let missing = || {
@@ -202,6 +203,27 @@ fn identity_of_wal(io: &mut dyn Io, log: &Path) -> Result<Option<Result<Identity
         node
     })))
 }
+
+fn shard_of(log: &Path) -> Option<ShardId> {
+    log.file_name()?.to_str()?.strip_prefix("shard-")?.parse().ok().map(ShardId)
+}
+
+/// Predicts the start of the shard that has this WAL. A WAL outside a data directory has nothing else to validate.
+///
+/// # Errors
+/// If a file cannot be read for a reason other than corruption.
+fn dry_run(io: &mut dyn Io, log: &Path) -> Result<DryRun, Failure> {
+    let (Some(data_dir), Some(shard)) = (log.parent(), shard_of(log)) else { return Ok(DryRun::default()) };
+    let data_dir = if data_dir.as_os_str().is_empty() { Path::new(".") } else { data_dir };
+    let found = DryRun::of_directory(io, &DataDir::new(data_dir), shard);
+    match &found.rejection {
+        Some(EngineError::Io(error)) if error.kind != IoErrorKind::Device => Err(cannot_read(error)),
+        _ => Ok(found),
+    }
+}
+
+/// The operator's next step for a snapshot that a node needs and cannot use.
+const CORRUPT_SNAPSHOT: &str = "start the node while the other replicas run, so that it fetches their snapshot. Without other replicas, restore a backup, unless the state machine keeps its own state on disk";
 
 /// Returns the settings for inspecting a WAL whose data directory has this identity.
 fn inspect_options(found: Option<&IdentityFile>) -> InspectOptions {

@@ -131,6 +131,21 @@ fn a_node_goes_on_with_the_directory_of_each_release() {
     }
 }
 
+/// Regression: `verify` took the owner of a WAL from its segments, and a start takes it from the identity file.
+#[test]
+fn verify_and_start_reject_the_wal_of_another_node() {
+    for release in Release::all().into_iter().filter(|it| !it.is_first) {
+        let [own, other] = NODES.map(|node| release.dir.path().join(node).join("shard-0000"));
+        fs::remove_dir_all(&own).unwrap();
+        fs::rename(other, own).unwrap();
+        let [verified, started] = ["wal verify data1", "serve --config data1.toml"]
+            .map(|line| run(&mut release.command(line), Vec::new()));
+        let reason = verified.stdout.lines().find_map(|line| line.strip_prefix("  not to be opened: "));
+        assert_eq!((verified.code, started.code), (1, 1), "{verified:?}");
+        assert!(reason.is_some_and(|it| started.stderr.contains(it)), "{verified:?} {started:?}");
+    }
+}
+
 /// The example `raft_log` has written it.
 #[test]
 fn the_local_log_of_each_release_opens() {

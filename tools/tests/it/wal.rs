@@ -1,6 +1,7 @@
 //! `tidelog wal dump` and `verify`, from outside, on WALs written by the production code and then damaged.
 
 use crate::cli::tidelog;
+use crate::cluster::{Cluster, Shape};
 use crate::node::files;
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
@@ -468,7 +469,7 @@ fn with_identity(data_dir: &Path, replication: u64) {
         excluded: None,
         joined: false,
         skip_eras: 0,
-        feature_level: 2,
+        feature_level: 1,
     };
     std::fs::write(data_dir.join("identity"), identity.encode_file()).expect("a file");
 }
@@ -618,4 +619,50 @@ fn a_repair_tells_what_a_local_log_would_lose_and_salvages_the_rest() {
     assert_eq!((code, &report["outcome"]), (0, &"salvaged".into()), "{report}");
     let log = LocalLog::open(Options::new(new)).expect("the new log");
     assert_eq!((log.bounds(1), log.bounds(2)), (Ok(0..1), Ok(0..1)));
+}
+
+/// Regression: `verify` read only the WAL, and passed directories that a start rejected.
+#[test]
+fn verify_validates_every_file_that_a_start_reads() {
+    let mut cluster = Cluster::prepare(&Shape { nodes: 1, ..Shape::default() });
+    let (first, second) = (cluster.address(1), crate::node::free_address());
+    cluster.place(1).edit("[node]\n", "[node]\nshards = 2\n");
+    cluster
+        .place(1)
+        .edit(&format!("address = \"{first}\""), &format!("addresses = [\"{first}\", \"{second}\"]"));
+    cluster.start_all();
+    cluster.wait_served();
+    cluster.done(&["core", "put", "key", &"x".repeat(20_000)]);
+    cluster.done(&["snapshot", "take", "--partition", "core"]);
+    crate::clock::wait_for("the snapshot to replace the log", || {
+        let core = cluster.partition(1, PartitionId::CORE.get())?;
+        (core["low_water"].as_u64() > Some(1)).then_some(())
+    });
+    cluster.stop();
+    let data = &cluster.place(1).data;
+    let verify = |code: i32, words: &str| {
+        let (found, stdout, stderr) = tidelog(&["wal", "verify", name(data)]);
+        assert!(found == code && (stdout.contains(words) || stderr.contains(words)), "{stdout}{stderr}");
+    };
+    let flip = |file: &Path| {
+        let bytes = std::fs::read(file).expect("the file");
+        overwrite(file, bytes.len() as u64 / 2, &[bytes[bytes.len() / 2] ^ 1]);
+    };
+    let without = |path: &Path, code, words| {
+        std::fs::rename(path, data.join("aside")).expect("it exists");
+        verify(code, words);
+        std::fs::rename(data.join("aside"), path).expect("it is put back");
+    };
+    verify(0, "ok");
+
+    let snapshots = std::fs::read_dir(data.join(format!("snap/{}", PartitionId::CORE.get())));
+    let snapshot = snapshots.expect("snapshots").next().expect("one").expect("its name").path();
+    flip(&snapshot);
+    verify(1, "the snapshot of partition core cannot be used");
+    assert_eq!(tidelog(&["wal", "repair", name(data)]).0, 1);
+    flip(&snapshot);
+    without(&snapshot, 1, name(&snapshot));
+    without(&data.join("shard-0001"), 1, "shard-0001");
+    flip(&data.join("time"));
+    verify(0, "time: the file is corrupt (not needed)");
 }

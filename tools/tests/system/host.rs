@@ -204,6 +204,10 @@ fn a_log_that_cannot_be_read_is_not_judged() {
     // A node creates its identity file readable only by its own user.
     verify().refused(1, &["identity", "cannot be read, so its state is unknown", "Permission denied"]);
     may(&place.data.join("identity"), 0o644);
+    // The same holds for the small files, which a start reads too.
+    verify().refused(1, &["cannot be read, so its state is unknown", "Permission denied"]);
+    let small = ["peers", "addresses", "time"].map(|name| place.data.join(name));
+    small.iter().filter(|file| file.exists()).for_each(|file| may(file, 0o644));
     assert_eq!(verify().code, 0, "it is sound for those who may read it");
     may(&log, 0o000);
     verify().refused(1, &["cannot be read, so its state is unknown", "Permission denied"]);

@@ -20,7 +20,7 @@ use tidelog_io::{Io, IoError, IoTag, Output};
 use tidelog_types::envelope::FileFormat;
 use tidelog_types::{Clock, Monotonic, ReplicatedMs, SLEW_PART, WallMs, filled};
 
-const FILE: &str = "time";
+pub(super) const FILE: &str = "time";
 const FORMAT: FileFormat = FileFormat { magic: *b"TIDELOGT", version: 2 };
 
 /// The minimum time between two comparisons with the wall clock.
@@ -198,6 +198,6 @@ fn encode(time: WallMs) -> Vec<u8> {
 }
 
 /// Returns `None` if the file is damaged, or of another version.
-fn decode(file: &[u8]) -> Option<WallMs> {
+pub(super) fn decode(file: &[u8]) -> Option<WallMs> {
     FORMAT.decode(file).ok()
 }

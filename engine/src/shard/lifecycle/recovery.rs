@@ -2,6 +2,7 @@
 //! state of each partition, gathered from the replayed records.
 
 use crate::model::bootstrap::BootstrapRecord;
+use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
 use crate::model::options::Options;
 use crate::shard::population::origins::{Origins, PartitionOrigin};
@@ -42,12 +43,17 @@ impl ReplayCollector {
     /// A partition's state.
     ///
     /// # Errors
-    /// If the partition's state in the checkpoint cannot be decoded.
-    pub(crate) fn take(&mut self, partition: PartitionId) -> Result<RestoredState, String> {
-        match self.faults.remove(&partition) {
-            Some(fault) => Err(fault),
-            None => Ok(self.partitions.remove(&partition).unwrap_or_default()),
+    /// If the partition's state in the checkpoint cannot be decoded, or its log contradicts itself.
+    pub(crate) fn take(&mut self, id: PartitionId) -> Result<RestoredState, Error> {
+        let corrupt = |why| Error::recovery(RecoveryReason::Damaged, format!("{why}. Nothing was changed"));
+        if let Some(fault) = self.faults.remove(&id) {
+            return Err(corrupt(format!("the checkpoint of partition {id} cannot be used: {fault}")));
         }
+        let restored = self.partitions.remove(&id).unwrap_or_default();
+        restored
+            .check()
+            .map_err(|e| corrupt(format!("the log of partition {id} contradicts itself: {e}")))?;
+        Ok(restored)
     }
 
     fn of(&mut self, partition: PartitionId) -> &mut RestoredState {

@@ -2,6 +2,7 @@
 //! of their partitions ([`super::replicas::members`]).
 
 pub(super) mod catalog;
+pub(crate) mod dry_run;
 pub(super) mod machines;
 pub(super) mod origins;
 pub(super) mod starter;
@@ -12,7 +13,7 @@ use super::network::Network;
 use super::replicas::Replicas;
 use crate::mailbox::life_cycle::LifeCycle;
 use crate::model::data_dir::DataDir;
-use crate::model::error::{Error, RecoveryReason};
+use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::replica::PartitionReplica;
 use catalog::{CatalogFollower, CatalogStep, Mark, Presence};
@@ -81,15 +82,7 @@ impl Population {
             clock,
         };
         for &id in &found {
-            let restored = recovering.take(id).map_err(|e| {
-                let why =
-                    format!("the checkpoint of partition {id} cannot be used: {e}. Nothing was changed");
-                Error::recovery(RecoveryReason::Damaged, why)
-            })?;
-            restored.check().map_err(|e| {
-                let why = format!("the log of partition {id} contradicts itself: {e}. Nothing was changed");
-                Error::recovery(RecoveryReason::Damaged, why)
-            })?;
+            let restored = recovering.take(id)?;
             if restored.is_removed() {
                 let kept_until = clock.now.after(self.options.keep.removed_age);
                 replicas.insert_former(id, &restored, (wal.last(id) != Position::ZERO).then_some(kept_until));

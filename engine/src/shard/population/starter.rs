@@ -3,13 +3,13 @@
 use super::machines::Machines;
 use super::origins::PartitionOrigin;
 use crate::mailbox::replica_table::ReplicaTable;
-use crate::model::data_dir::DataDir;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::options::Options;
 use crate::model::snapshot_format::SnapshotHeader;
 use crate::replica::{Machine, PartitionReplica, snapshot_files as files};
 use crate::shard::lifecycle::recovery::{is_suspect, place, replica_config};
-use tidelog_consensus::{Observation, Replica, RestoredState};
+use std::path::Path;
+use tidelog_consensus::{Observation, Replica, RestoredState, SnapshotMeta};
 use tidelog_io::{Completion, Foreground, Io};
 use tidelog_types::{Clock, PartitionId};
 use tidelog_wal::RecoveryReport;
@@ -61,7 +61,12 @@ impl Starter<'_> {
         replica.observe(self.clock.now, Observation::EarlierLeasePromises);
         let machine = self.machines.take_or_make(self.options, self.cluster, &origin.name(id));
         let mut fg = Foreground::new(io);
-        open_snapshot(&mut fg, &self.options.data_dir, header, &mut replica)?;
+        let dir = self.options.data_dir.snapshots(id);
+        if let Some(fault) = recall_snapshot(&mut replica, &dir, header, files::open(&mut fg, &dir, header))?
+        {
+            let file = dir.join(files::name(header.covered));
+            tracing::warn!(partition = %id, %fault, file = %file.display(), "a snapshot cannot be read");
+        }
         others.extend(fg.finish());
         let mut partition = self.assemble((id, origin), replica, machine);
         partition
@@ -87,15 +92,15 @@ impl Starter<'_> {
     }
 }
 
-/// Gives the replica the base of the snapshot that the WAL's mark names. A log without damage can do without it.
-fn open_snapshot(
-    fg: &mut Foreground<'_>,
-    data_dir: &DataDir,
-    header: SnapshotHeader,
+/// Gives the replica the `base` of the snapshot that the WAL's mark names. A log without corruption can do without it, and
+/// the fault of an unreadable snapshot is then returned.
+pub(super) fn recall_snapshot(
     replica: &mut Replica,
-) -> Result<(), Error> {
+    dir: &Path,
+    header: SnapshotHeader,
+    base: Result<Option<SnapshotMeta>, files::SnapshotFault>,
+) -> Result<Option<files::SnapshotFault>, Error> {
     let SnapshotHeader { partition, covered, .. } = header;
-    let dir = data_dir.snapshots(partition);
     let damaged = |fault: files::SnapshotFault| {
         let file = dir.join(files::name(covered));
         let why = format!(
@@ -105,13 +110,12 @@ fn open_snapshot(
         );
         Error::recovery(RecoveryReason::Snapshot, why)
     };
-    let base = files::open(fg, &dir, header).or_else(|fault| {
-        if replica.log().first_unusable().is_some_and(|first| first <= covered.index) {
-            return Err(damaged(fault));
-        }
-        tracing::warn!(%partition, %fault, file = %dir.join(files::name(covered)).display(), "a snapshot cannot be read");
-        Ok(None)
-    })?;
+    let is_needed = replica.log().first_unusable().is_some_and(|first| first <= covered.index);
+    let base = match base {
+        Ok(base) => base,
+        Err(fault) if is_needed => return Err(damaged(fault)),
+        Err(fault) => return Ok(Some(fault)),
+    };
     if let Some(base) = base
         && !replica.recall(&base)
     {
@@ -121,5 +125,5 @@ fn open_snapshot(
         );
         return Err(Error::recovery(RecoveryReason::Snapshot, why));
     }
-    Ok(())
+    Ok(None)
 }

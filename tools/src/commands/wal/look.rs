@@ -37,6 +37,11 @@ impl Inspection {
         self.unread().is_none() && (self.error.is_some() || self.report.is_damaged())
     }
 
+    /// Whether an opening would get to the end of the WAL.
+    pub(super) fn opens(&self) -> bool {
+        self.error.is_none() && self.report.stopped.is_none()
+    }
+
     /// Returns the error if the files could not be read for a reason other than damage.
     pub(super) fn unread(&self) -> Option<&OpenError> {
         let says_nothing =

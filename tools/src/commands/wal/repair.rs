@@ -15,7 +15,8 @@ use super::backup::{Backup, list};
 use super::headers::{BadCopy, bad_copies, rewrite};
 use super::look::{Inspection, is_damage, look};
 use super::{
-    RepairArgs, cannot_read, damaged_copy, identity_of_wal, inspect_options, logs, open_io, salvage,
+    CORRUPT_SNAPSHOT, RepairArgs, cannot_read, damaged_copy, dry_run, identity_of_wal, inspect_options, logs,
+    open_io, salvage,
 };
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer};
@@ -122,6 +123,8 @@ struct UnrepairedProblem {
 const DAMAGED: &str = "start this node while the other replicas run: it fetches the damaged entries from them. Until then it neither confirms nor serves these entries. If nobody has them and the partition has no leader, `tidelog recover plan` says how it can go on. If a partition has no other replica, this is the only copy, and the entries may have been acknowledged, so nothing is removed. Copy the directory to another disk then. The kernel's log says whether the disk failed; if so, try to read it again. A backup can be restored, but lacks later records";
 const UNKNOWN: &str = "the lost bytes may have contained a vote, so this node must not vote again from this directory. Keep the directory: it is the only copy of partitions without other replicas. The other nodes go on without this one";
 const IDENTITY: &str = "restore the identity file from a backup of this directory. Without it the node does not start, and nothing can be repaired";
+const REJECTED: &str =
+    "keep the directory. The node does not start on it, and this command cannot change that";
 const IDENTITY_COPY: &str = "start the node: it uses the good copy, and writes both again";
 
 impl RepairPlan {
@@ -162,6 +165,16 @@ impl RepairPlan {
         }
         for error in looked.refusals() {
             plan.leave("unknown", error.to_string(), UNKNOWN);
+        }
+        if identity.is_some_and(Result::is_ok) && looked.opens() {
+            let start = dry_run(io, dir)?;
+            for file in start.corrupt_files.iter().filter(|file| file.is_needed) {
+                plan.leave("snapshot", format!("{}: {}", file.path.display(), file.why), CORRUPT_SNAPSHOT);
+            }
+            if let Some(rejection) = start.rejection {
+                plan.leave("rejected", rejection.to_string(), REJECTED);
+                return Ok(RepairPlan { outcome: "damaged", ..plan });
+            }
         }
         // The files that belong to the WAL are known only if all of it is sound.
         if identity.is_some_and(Result::is_ok) && !looked.is_damaged() {

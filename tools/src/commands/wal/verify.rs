@@ -1,4 +1,5 @@
-//! `tidelog wal verify`: checks whether a WAL is intact, and names the places where it is not.
+//! `tidelog wal verify`: checks whether a WAL is intact, and names the places where it is not. A [`DryRun`] of the start
+//! validates the rest of the data directory.
 //!
 //! The exit code is 1 if something that may have been acknowledged is not intact, if its state is unknown, or if the
 //! WAL cannot be read. Other faults are listed but are not damage: the remains of a crash (a torn or suspect tail,
@@ -8,35 +9,43 @@
 use super::headers::{BadCopy, bad_copies};
 use super::look::{Inspection, look};
 use super::{
-    NO_IDENTITY, VerifyArgs, cannot_read, damaged_copy, identity_of_wal, inspect_options, is_below,
-    kind_name, logs, open_io,
+    CORRUPT_SNAPSHOT, NO_IDENTITY, VerifyArgs, cannot_read, damaged_copy, dry_run, identity, identity_of_wal,
+    inspect_options, is_below, kind_name, logs, open_io,
 };
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer, about, count, ignore_broken_pipe};
 use serde::Serialize;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use tidelog::internal::DataDir;
+use tidelog::internal::directory::DryRun;
+use tidelog_io::Io;
+use tidelog_types::ShardId;
 use tidelog_wal::{Finding, Verdict as WalVerdict};
 
 pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
     let mut io = open_io()?;
     let mut printer = Printer::new();
     let mut damaged = false;
-    for dir in logs(io.as_mut(), &args.dirs)? {
-        let identity = identity_of_wal(io.as_mut(), &dir)?;
+    let logs = logs(io.as_mut(), &args.dirs)?;
+    for dir in &logs {
+        let identity = identity_of_wal(io.as_mut(), dir)?;
         let eyes = inspect_options(identity.as_ref().and_then(|found| found.as_ref().ok()));
-        let looked = look(io.as_mut(), &dir, eyes);
+        let looked = look(io.as_mut(), dir, eyes);
         if let Some(error) = looked.unread() {
             return Err(cannot_read(error));
         }
-        let headers_bad = bad_copies(io.as_mut(), &dir);
+        let headers_bad = bad_copies(io.as_mut(), dir);
+        // Otherwise the dry run would only repeat the error.
+        let can_start = looked.opens() && matches!(identity, Some(Ok(_)));
+        let start = if can_start { dry_run(io.as_mut(), dir)? } else { DryRun::default() };
         let identity = match identity {
             Some(Ok(found)) => damaged_copy(&found).map(|why| {
                 format!("{why}. The node uses the good copy, and writes both again when it starts")
             }),
             Some(Err(why)) => Some(why),
-            None => is_below(&args.dirs, &dir).then(|| NO_IDENTITY.to_owned()),
+            None => is_below(&args.dirs, dir).then(|| NO_IDENTITY.to_owned()),
         };
-        let verdict = VerifyOutput::of(&dir, &looked, headers_bad, identity);
+        let verdict = VerifyOutput::of(dir, &looked, headers_bad, identity, start);
         damaged |= verdict.outcome == "damaged";
         // Continue if the reader is gone, so that the exit code still covers all WALs.
         let written = match args.output.output {
@@ -45,7 +54,20 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
         };
         ignore_broken_pipe(written.and_then(|()| printer.flush()))?;
     }
+    args.dirs.iter().try_for_each(|dir| check_missing_shards(io.as_mut(), dir, &logs))?;
     Ok(if damaged { Exit::Failed } else { Exit::Done })
+}
+
+/// Fails if a data directory lacks the WAL directory of a shard that a start needs.
+fn check_missing_shards(io: &mut dyn Io, data_dir: &Path, logs: &[PathBuf]) -> Result<(), Failure> {
+    let Some(Ok(found)) = identity(io, data_dir)? else { return Ok(()) };
+    let all = (0..found.identity.shard_count).map(|shard| DataDir::new(data_dir).wal(ShardId(shard)));
+    for log in all.filter(|log| !logs.contains(log)) {
+        if let Some(rejection) = dry_run(io, &log)?.rejection {
+            return Err(Failure::failed(rejection));
+        }
+    }
+    Ok(())
 }
 
 /// The result of verifying one WAL.
@@ -71,8 +93,18 @@ struct VerifyOutput {
     stopped: Option<String>,
     /// The problem with the data directory's identity file; null if there is none or the file was not checked.
     identity: Option<String>,
+    /// Snapshots and small files that are not intact.
+    corrupt_files: Vec<CorruptFileLine>,
     /// Explanations for the operator.
     notes: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct CorruptFileLine {
+    file: String,
+    why: String,
+    /// Whether nothing else in the directory has its content.
+    needed: bool,
 }
 
 #[derive(Serialize)]
@@ -149,13 +181,33 @@ impl VerifyOutput {
         looked: &Inspection,
         headers_bad: Vec<BadCopy>,
         identity: Option<String>,
+        start: DryRun,
     ) -> VerifyOutput {
-        let damaged = looked.is_damaged() || identity.is_some();
+        let wal_damaged = looked.is_damaged() || identity.is_some();
+        let has_file = |is_needed| start.corrupt_files.iter().any(|file| file.is_needed == is_needed);
+        let damaged = wal_damaged || start.rejection.is_some() || has_file(true);
         let stopped = looked.refusals().next().map(ToString::to_string);
+        let stopped = stopped.or(start.rejection.as_ref().map(ToString::to_string));
+        let of_start = [
+            (has_file(true), CORRUPT_SNAPSHOT),
+            (
+                has_file(false),
+                "a corrupt file that is not needed loses nothing, because the node writes it again",
+            ),
+            (
+                start.is_copy,
+                "this directory is a copy. A node starts on it only after `tidelog node adopt`, or with node.place = \"unchecked\"",
+            ),
+        ];
+        let of_start = of_start.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
         let earlier = looked.earlier_losses();
         let (report, footers_bad) = (&looked.report, looked.footers_bad);
         let covered = footers_bad > 0 || !headers_bad.is_empty();
-        let notes = earlier.into_iter().chain(notes(&report.findings, damaged, covered)).collect();
+        let notes = earlier
+            .into_iter()
+            .chain(notes(&report.findings, wal_damaged, covered))
+            .chain(of_start)
+            .collect();
         VerifyOutput {
             dir: dir.display().to_string(),
             outcome: if damaged { "damaged" } else { "ok" },
@@ -185,6 +237,15 @@ impl VerifyOutput {
             headers_bad,
             stopped,
             identity,
+            corrupt_files: start
+                .corrupt_files
+                .into_iter()
+                .map(|it| CorruptFileLine {
+                    file: it.path.display().to_string(),
+                    why: it.why,
+                    needed: it.is_needed,
+                })
+                .collect(),
             notes,
         }
     }
@@ -223,6 +284,9 @@ impl VerifyOutput {
         lines.extend(self.headers_bad.iter().map(|copy| format!("  {copy}")));
         if self.footers_bad > 0 {
             lines.push(format!("  {} good batches have a damaged footer", self.footers_bad));
+        }
+        for CorruptFileLine { file, why, needed } in &self.corrupt_files {
+            lines.push(format!("  {file}: {why}{}", if *needed { "" } else { " (not needed)" }));
         }
         if let Some(why) = &self.stopped {
             lines.push(format!("  not to be opened: {why}"));

@@ -93,3 +93,29 @@ fn a_short_write_explains_a_start_that_the_tools_did_not_foretell() {
     let end = stage.run.cluster.boot(1, None);
     assert!(matches!(&end, Some(ProcessExit::Failed(why)) if why.contains("fewer bytes")), "{end:?}");
 }
+
+/// Regression: the tools read no snapshot, so they passed a directory whose node could not restore its state.
+#[test]
+fn tools_report_a_corrupt_snapshot_that_replaces_the_log() {
+    let mut stage = ScriptedRun::with(7, |profile| {
+        profile.leave_behind();
+        profile.machines = true;
+    });
+    let is_replaced = |stage: &ScriptedRun| {
+        let log = stage.replica(1).log();
+        log.base().index > Index::ZERO && log.snapshot().index >= log.base().index
+    };
+    assert!(stage.until(60_000, is_replaced));
+    stage.crash(1);
+    let (world, options) = (&stage.run.world, stage.run.profile.options(1, &stage.run.world));
+    let examine = || tidelog::internal::directory::DryRun::of(&mut world.node(1), &options);
+    let intact = examine();
+    assert!(intact.rejection.is_none() && intact.corrupt_files.is_empty(), "{intact:?}");
+    for (path, _) in world.files(1).iter().filter(|(path, _)| path.contains("/snap/0/")) {
+        world.flip(1, path, tidelog_types::limits::PAGE_BYTES as u64 + 100);
+    }
+    let corrupt = examine();
+    assert!(matches!(&corrupt.corrupt_files[..], [file] if file.is_needed), "{corrupt:?}");
+    let end = stage.run.cluster.boot(1, None);
+    assert!(!matches!(end, Some(ProcessExit::Misjudged(_))), "{end:?}");
+}
