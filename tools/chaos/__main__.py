@@ -6,6 +6,7 @@ sys.dont_write_bytecode = True
 import rig
 from backups import backup, backup_reads, pruning
 from commands import proxy, replace, tails
+from compatibility import compatibility
 from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
 from fleet import brakes, hosts
 from handshakes import connections
@@ -19,4 +20,4 @@ from together import together
 from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, levels, shards, replace, tails, members, backup, connections]
-rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, clients, pipelines, suite, together], WITH_TLS)
+rig.main(__doc__, [*WITH_TLS, compatibility, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, clients, pipelines, suite, together], WITH_TLS)

@@ -144,7 +144,7 @@ class Node:
     def __init__(self, rig, id, shards, zone, disk):
         self.rig, self.id, self.shards, self.zone, self.disk, self.network, self.seeds = rig, id, shards, zone, disk, 1, []
         self.config, self.log, self.data = f'{rig.root}/n{id}.toml', f'{rig.root}/n{id}.log', f'{disk.at}/data'
-        self.process, self.lock, self.later = None, asyncio.Lock(), False
+        self.process, self.lock, self.later, self.program = None, asyncio.Lock(), False, rig.program
 
     @property
     def address(self):
@@ -264,7 +264,9 @@ class Rig:
     def __init__(self, root, seed):
         self.root, self.random, self.counts, self.nodes, self.network = root, random.Random(seed), collections.Counter(), {}, None
         self.commands, self.tasks, self.errors = tidelog.Commands(self.addresses), set(), []
-        self.serve = lambda node: tidelog.serve(node.config, node.seeds, node.later)
+        self.serve = lambda node: tidelog.serve(node.config, node.seeds, node.later, node.program)
+        # The binary that new nodes run.
+        self.program = tidelog.BIN
         # The CA of the nodes, and the context of `ssl` for the clients.
         self.authority = self.tls = None
 
@@ -322,7 +324,7 @@ class Rig:
         self.founders = {id: node.address for id, node in self.nodes.items()}
         for node in self.nodes.values():
             node.configure()
-            await must(*tidelog.init(node.config))
+            await must(*tidelog.init(node.config, node.program))
             node.start()
         for node in self.nodes.values():
             await node.ready()

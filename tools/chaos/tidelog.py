@@ -54,20 +54,20 @@ def options(**values):
     return [word for name, value in values.items() if value is not None for word in ('--' + name.replace('_', '-'), str(value))]
 
 
-def init(config):
-    return BIN, 'init', '--config', config
+def init(config, program=BIN):
+    return program, 'init', '--config', config
 
 
-def serve(config, seeds, later=False):
-    return BIN, 'serve', *options(config=config, join=','.join(seeds) or None), *['--as-later-version'] * later
+def serve(config, seeds, later=False, program=BIN):
+    return program, 'serve', *options(config=config, join=','.join(seeds) or None), *['--as-later-version'] * later
 
 
 def remote_wal(addresses, directory):
     return REMOTE_WAL, ','.join(addresses), directory
 
 
-def verify(directory):
-    return BIN, 'wal', 'verify', directory
+def verify(directory, program=BIN):
+    return program, 'wal', 'verify', directory
 
 
 class Identity(collections.namedtuple('Identity', 'ca certificate key')):
@@ -140,11 +140,11 @@ def outcome(line):
 class Commands:
     """Commands for the cluster whose present addresses `addresses` returns. Appends and reads concern partition 0."""
 
-    def __init__(self, addresses):
-        self.addresses = addresses
+    def __init__(self, addresses, program=BIN):
+        self.addresses, self.program = addresses, program
 
     def line(self, *words, **values):
-        return BIN, *words, *options(**values, cluster=','.join(self.addresses()))
+        return self.program, *words, *options(**values, cluster=','.join(self.addresses()))
 
     async def json(self, *words, **values):
         return [json.loads(line) for line in (await run(*self.line(*words, **values, output='json')))[1].splitlines()]
