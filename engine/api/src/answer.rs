@@ -39,6 +39,8 @@ pub struct Responder {
     /// The slot or the tag of the first request.
     first: u64,
     requests: u32,
+    /// Whether the partition was looked up in a cached copy of the catalog.
+    uses_cached_catalog: bool,
 }
 
 #[derive(Debug)]
@@ -102,6 +104,11 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Responder {
+    pub(crate) fn for_cached_catalog(mut self) -> Responder {
+        self.uses_cached_catalog = true;
+        self
+    }
+
     /// Stores a node's answer. Returns the waker of the waiting task, which the caller must wake.
     #[must_use = "somebody waits"]
     #[inline]
@@ -119,6 +126,8 @@ impl Responder {
     /// Stores the outcome with the time of its arrival. Merged requests all get it, and are woken at once.
     #[must_use = "somebody waits"]
     pub fn finish_at(self, outcome: RequestResult, at: Monotonic) -> Option<Waker> {
+        let outcome =
+            if self.uses_cached_catalog { outcome.map_err(Error::for_cached_catalog) } else { outcome };
         let mut waker = None;
         if self.requests == 1 {
             let mut outcome = Some(outcome);
@@ -164,7 +173,9 @@ impl Responder {
             (Some(AnswerSink::Queue(own)), Some(AnswerSink::Queue(other))) => Arc::ptr_eq(own, other),
             _ => false,
         };
-        let follows = is_same && self.first.checked_add(self.requests.into()) == Some(next.first);
+        let follows = is_same
+            && self.uses_cached_catalog == next.uses_cached_catalog
+            && self.first.checked_add(self.requests.into()) == Some(next.first);
         if follows {
             self.requests += next.requests;
             next.to = None;
@@ -249,7 +260,10 @@ pub fn channel() -> (Responder, Answer) {
     // A thread that is ending has no pages.
     let (page, slot) = PAGES.try_with(|pages| pages.borrow_mut().next_slot()).unwrap_or_default();
     let to = Some(AnswerSink::Page(Arc::clone(&page)));
-    (Responder { to, first: slot as u64, requests: 1 }, Answer { page: Some(page), slot })
+    (
+        Responder { to, first: slot as u64, requests: 1, uses_cached_catalog: false },
+        Answer { page: Some(page), slot },
+    )
 }
 
 impl Answer {
@@ -307,7 +321,12 @@ impl Answers {
     /// Returns a `Responder` that puts its answer into this queue under `tag`.
     #[inline]
     pub fn responder_for(&self, tag: u64) -> Responder {
-        Responder { to: Some(AnswerSink::Queue(Arc::clone(&self.queue))), first: tag, requests: 1 }
+        Responder {
+            to: Some(AnswerSink::Queue(Arc::clone(&self.queue))),
+            first: tag,
+            requests: 1,
+            uses_cached_catalog: false,
+        }
     }
 
     /// The number of queued answers.

@@ -1,6 +1,7 @@
 //! [`Cluster`]: the logs of a cluster, by their names.
 
 use crate::backend::{Backend, Via, send};
+use crate::cached_catalog::CachedCatalog;
 use crate::logs::{LogChange, PerPartition};
 use crate::partition::{answered, appended};
 use crate::reads::Target;
@@ -35,12 +36,14 @@ pub struct Cluster {
     timeout: Option<Duration>,
     /// The client for which a gateway sends commands.
     author: PrincipalId,
+    /// Whether the partitions of this handle were looked up in a cached copy of the catalog.
+    pub(crate) uses_cached_catalog: bool,
 }
 
 impl Cluster {
     #[doc(hidden)]
     pub fn new(backend: Arc<dyn Backend>, time: Duration) -> Cluster {
-        Cluster { backend, time, timeout: None, author: PrincipalId::NONE }
+        Cluster { backend, time, timeout: None, author: PrincipalId::NONE, uses_cached_catalog: false }
     }
 
     #[doc(hidden)]
@@ -52,6 +55,14 @@ impl Cluster {
     #[must_use]
     pub fn on_behalf_of(self, author: PrincipalId) -> Cluster {
         Cluster { author, ..self }
+    }
+
+    /// Returns a handle for partitions whose log the consistent core has not confirmed. They report
+    /// [`Error::StaleCatalog`] instead of a deletion.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_cached_catalog(self) -> Cluster {
+        Cluster { uses_cached_catalog: true, ..self }
     }
 
     /// Sets the time for each call, including retries. The logs and partitions from this handle inherit it.
@@ -104,26 +115,24 @@ impl Cluster {
 
     /// Opens the log of this name. Fails with [`Error::NoSuchLog`].
     pub fn open_log(&self, name: &str) -> Pending<Log> {
-        self.open(name, Level::Linearizable)
+        let (call, name) = (self.call(), name.parse::<LogName>());
+        Pending::started(async move { call.open(&name?).await }).without_effect()
     }
 
-    /// Opens a log from the nodes' copies of the catalog. This works while the consistent core has no majority. Each node
-    /// has a second to answer, and the newest description counts. If only nodes with old copies answer, they may lack
-    /// the log, or have a deleted one of this name.
+    /// Opens a log from the nodes' cached copies of the catalog, so it works while the consistent core has no majority. Each
+    /// node has a second to answer, and the newest description counts.
+    ///
+    /// A copy may be out of date, so it never proves that a log does not exist. If no copy has the log, the call waits for
+    /// the consistent core, like [`Self::open_log`]. If the log of the copy turns out to be deleted, requests through the
+    /// handle fail with [`Error::StaleCatalog`], because another log may have its name now.
     pub fn open_log_known(&self, name: &str) -> Pending<Log> {
-        self.open(name, Level::Local)
-    }
-
-    fn open(&self, name: &str, level: Level) -> Pending<Log> {
-        let (call, name) = (CoreCall { level, ..self.call() }, name.parse::<LogName>());
+        let (call, name) = (CoreCall { level: Level::Local, ..self.call() }, name.parse::<LogName>());
         Pending::started(async move {
             let name = name?;
-            let info =
-                if level == Level::Local { call.find_newest(&name).await } else { call.find(&name).await }?;
-            if info.state == LogState::Deleting {
-                return Err(no_such_log(&name));
+            match call.find_cached(&name).await? {
+                Some(info) => Ok(Log::new(call.cluster.with_cached_catalog(), info)),
+                None => CoreCall { level: Level::Linearizable, ..call }.open(&name).await,
             }
-            Ok(Log::new(call.cluster, info))
         })
         .without_effect()
     }
@@ -215,7 +224,9 @@ impl Cluster {
 
     pub(crate) fn partition(&self, log: LogId, id: PartitionId) -> Partition {
         let via = Via { timeout: self.timeout, ..Via::default() };
-        Partition::new(Arc::clone(&self.backend).for_partition(id), log, id, via)
+        let backend = Arc::clone(&self.backend).for_partition(id);
+        let backend = if self.uses_cached_catalog { Arc::new(CachedCatalog(backend)) } else { backend };
+        Partition::new(backend, log, id, via)
     }
 
     /// A queue for many appends of one thread or task, at most `in_flight_max` (and 65,536) at a time, answered in
@@ -336,8 +347,17 @@ impl CoreCall {
         (!answer.is_empty()).then(|| Answer::decode(&answer).ok_or_else(Error::mismatched)).transpose()
     }
 
-    /// Finds the newest description of a log in the copies of all nodes. The first node that answers may be cut off.
-    async fn find_newest(&self, name: &LogName) -> Result<LogInfo, Error> {
+    async fn open(self, name: &LogName) -> Result<Log, Error> {
+        let info = self.find(name).await?;
+        if info.state == LogState::Deleting {
+            return Err(no_such_log(name));
+        }
+        Ok(Log::new(self.cluster, info))
+    }
+
+    /// Finds the newest description of a log in the copies of all nodes, because the first node that answers may be cut
+    /// off. Returns `None` if no copy has the log, or if the newest one shows its deletion.
+    async fn find_cached(&self, name: &LogName) -> Result<Option<LogInfo>, Error> {
         let first = match self.find(name).await {
             Err(Error::NoSuchLog { .. }) => None,
             found => Some(found?),
@@ -364,7 +384,7 @@ impl CoreCall {
         }
         // Versions rise through all logs of a name, but not at the beginning of a deletion.
         let newest = copies.into_iter().max_by_key(|info| (info.version, info.state == LogState::Deleting));
-        newest.ok_or_else(|| no_such_log(name))
+        Ok(newest.filter(|info| info.state != LogState::Deleting))
     }
 
     async fn find(&self, name: &LogName) -> Result<LogInfo, Error> {

@@ -48,6 +48,12 @@ pub enum Error {
         /// The name that was asked for.
         name: String,
     },
+    /// The handle comes from [`Cluster::open_log_known`](crate::Cluster::open_log_known), and the cached catalog that named
+    /// its log is out of date. Another log may have the name now, so open the log again. Nothing was changed.
+    #[error(
+        "the log was opened from a cached catalog that is out of date: open it again, or repeat the command"
+    )]
+    StaleCatalog,
     /// The cluster refused to create, alter or delete a log. Nothing was changed.
     #[error(transparent)]
     Log(#[from] LogRefusal),
@@ -141,6 +147,13 @@ impl Error {
         }
     }
 
+    /// Returns this error as the caller must see it if it has found the partition in a cached copy of the catalog.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_cached_catalog(self) -> Error {
+        if self == RequestError::LogDeleted { Error::StaleCatalog } else { self }
+    }
+
     pub(crate) fn invalid(reason: InvalidReason, why: impl Into<String>) -> Error {
         RequestError::invalid(reason, why).into()
     }
@@ -172,6 +185,7 @@ impl Error {
             | Error::Busy { .. }
             | Error::Full
             | Error::NoSuchLog { .. }
+            | Error::StaleCatalog
             | Error::Log(_)
             | Error::InvalidName(_) => Outcome::NotDone,
         }

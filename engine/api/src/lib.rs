@@ -32,6 +32,7 @@
 mod answer;
 #[doc(hidden)]
 pub mod backend;
+mod cached_catalog;
 mod clock;
 mod cluster;
 mod error;

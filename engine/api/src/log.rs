@@ -58,6 +58,12 @@ impl Log {
         &self.info
     }
 
+    /// Whether the log was [opened from a cached copy](Cluster::open_log_known) of the catalog. Its settings and its number
+    /// of partitions may then be out of date.
+    pub fn uses_cached_catalog(&self) -> bool {
+        self.cluster.uses_cached_catalog
+    }
+
     /// The number of partitions. It can rise between two calls.
     pub fn partition_count(&self) -> u32 {
         self.layout.with(PartitionIds::len)

@@ -345,7 +345,7 @@ impl TailState {
                 Err(TailError::Diverged { next: from })
             }
             refusal => {
-                self.has_ended = refusal == Some(&RequestError::LogDeleted);
+                self.has_ended = refusal == Some(&RequestError::LogDeleted) || error == Error::StaleCatalog;
                 Err(error.into())
             }
         }

@@ -82,11 +82,7 @@ impl<'a> Client<'a> {
         index: i32,
     ) -> Result<(&'c LogInfo, PartitionId), Code> {
         self.require(rights, name)?;
-        catalog.partition(name, index).ok_or(if catalog.is_fresh {
-            Code::UNKNOWN_TOPIC_OR_PARTITION
-        } else {
-            Code::NOT_LEADER
-        })
+        catalog.partition(name, index).ok_or(catalog.code_for_missing(Code::UNKNOWN_TOPIC_OR_PARTITION))
     }
 
     /// Returns a request as the native port would pass it on: judged, audited, charged, and with its principal.

@@ -59,7 +59,7 @@ fn read_with(
 
 /// The code for a failed read. Consumers end at a code that Kafka would not send.
 pub(crate) fn code_of_read(error: Error) -> Code {
-    let known = [Code::OFFSET_OUT_OF_RANGE, Code::UNKNOWN_TOPIC_OR_PARTITION, Code::STORAGE_ERROR];
+    let known = [Code::OFFSET_OUT_OF_RANGE, Code::STORAGE_ERROR];
     Some(error.into()).filter(|code| known.contains(code)).unwrap_or(Code::NOT_LEADER)
 }
 

@@ -4,6 +4,7 @@ use crate::brokers::Brokers;
 use crate::groups::Coordinators;
 use crate::lock;
 use crate::produce::FailedBatches;
+use crate::wire::Code;
 use futures_util::future::{Either, LocalBoxFuture, join, select};
 use std::pin::pin;
 use std::sync::atomic::AtomicUsize;
@@ -56,6 +57,11 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
+    /// Returns the code for something that is not in this catalog: `definite` only if the catalog is fresh.
+    pub(crate) fn code_for_missing(&self, definite: Code) -> Code {
+        if self.is_fresh { definite } else { Code::NOT_LEADER }
+    }
+
     pub(crate) fn topic(&self, name: &str) -> Option<&LogInfo> {
         self.map.log_named(name).filter(|log| log.state != LogState::Deleting)
     }

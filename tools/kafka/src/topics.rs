@@ -307,7 +307,12 @@ pub(crate) async fn delete(client: &Client<'_>, request: delete_topics::Request)
     let answers = stream::iter(wanted).map(async |(name, id)| {
         let name = name.or_else(|| by_id.get(&id).copied().filter(|name| is_listed(client, name)).cloned());
         let delete = async {
-            let log = owned(client, &catalog, name.as_ref().ok_or(Code::UNKNOWN_TOPIC_ID)?)?.id;
+            let log = owned(
+                client,
+                &catalog,
+                name.as_ref().ok_or(catalog.code_for_missing(Code::UNKNOWN_TOPIC_ID))?,
+            )?
+            .id;
             carry_out(client, Command::DeleteLog { log, force: false }, request.timeout_ms).await
         };
         let Refusal { code, message } = delete.await.err().unwrap_or_default();

@@ -242,6 +242,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     };
     let session = args.session.as_ref().map(open).transpose()?;
     let first = args.first_sequence.unwrap_or(1);
+    let uses_cached_catalog = found.uses_cached_catalog;
     let mut report = OutcomePrinter::new(args.output.output, found, first);
     let known = report.known.clone();
     interrupted::on_interruption(move || {
@@ -294,7 +295,11 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             NextAction::Input(Err(error)) => failure = Some(Failure::failed(error)),
             NextAction::InputEnded => records = None,
             NextAction::Results => {
-                for done in results.drain(..) {
+                for mut done in results.drain(..) {
+                    // The queue sends its requests past the partition's handle.
+                    if uses_cached_catalog {
+                        done.outcome = done.outcome.map_err(Error::for_cached_catalog);
+                    }
                     silence.heard(done.tag, &done.outcome, silence.appends_in(&queue) > 0);
                     if done.tag == QUESTION {
                         continue;

@@ -327,6 +327,8 @@ pub(crate) struct NamedPartition {
     pub(crate) log: LogName,
     pub(crate) number: u64,
     pub(crate) partition: Partition,
+    /// Whether the consistent core has not confirmed that the partition belongs to the log of this name.
+    pub(crate) uses_cached_catalog: bool,
 }
 
 impl std::fmt::Display for NamedPartition {
@@ -341,24 +343,25 @@ impl std::fmt::Display for NamedPartition {
 impl PartitionArgs {
     pub(crate) fn find(&self, cluster: &Cluster, timeout: Duration) -> Result<NamedPartition, Failure> {
         let number = self.partition.unwrap_or(0);
-        let by_id = || NamedPartition {
+        let by_id = |cluster: &Cluster, uses_cached_catalog| NamedPartition {
             log: self.log.clone(),
             number,
             partition: cluster.partition_by_id(PartitionId(number)),
+            uses_cached_catalog,
         };
         // No log has so many partitions, so this is an id: that of the core, or of a partition that has no log any more.
         if self.log.as_str() == LogName::DEFAULT && number >= PARTITIONS_MAX {
-            return Ok(by_id());
+            return Ok(by_id(cluster, false));
         }
         // The partitions of the first log have their numbers as ids. So they are found even if no node names them.
         let is_initial = self.log.as_str() == LogName::DEFAULT && self.key.is_none();
         match open(cluster, &self.log, if is_initial { timeout.min(CORE_TIMEOUT) } else { timeout }) {
             Ok(log) => {
                 let number = self.key.as_ref().map_or(number, |key| log.number_for(key).into());
-                found_in(&log, &self.log, number)
+                look_up(cluster, &log, &self.log, number, timeout)
             }
             Err(error) if is_initial && !error.is_denied() && !matches!(error, Error::NoSuchLog { .. }) => {
-                Ok(by_id())
+                Ok(by_id(&cluster.clone().with_cached_catalog(), true))
             }
             Err(error) => Err(Failure::failed(format!("cannot open the log {}: {error}", self.log))),
         }
@@ -386,7 +389,9 @@ impl LogArgs {
     /// Returns the id of a partition.
     pub(crate) fn id(&self, client: &Client, partition: u64) -> Result<u64, Failure> {
         match self.open(client)?.zip(self.log.as_ref()) {
-            Some((log, name)) => Ok(found_in(&log, name, partition)?.partition.id().get()),
+            Some((log, name)) => {
+                Ok(look_up(&client.cluster(), &log, name, partition, COPY_TIMEOUT)?.partition.id().get())
+            }
             None => Ok(partition),
         }
     }
@@ -416,21 +421,33 @@ pub(crate) fn named(id: u64, log: &str, number: u32) -> String {
 
 /// Opens a log. Partitions serve without the consistent core, so a core without a majority must not stop the command.
 pub(super) fn open(cluster: &Cluster, name: &LogName, timeout: Duration) -> Result<Log, Error> {
-    let ask_core = |time| cluster.open_log(name.as_str()).wait_timeout(time);
-    match ask_core(timeout.min(CORE_TIMEOUT)) {
+    match cluster.open_log(name.as_str()).wait_timeout(timeout.min(CORE_TIMEOUT)) {
         answered @ (Ok(_) | Err(Error::NoSuchLog { .. })) => answered,
         Err(error) if error.is_denied() => Err(error),
-        // The client's own time-out is to come first, because its error has the answers of the nodes.
-        Err(_) => {
-            // A node that is down takes a further second.
-            let timeout_of_copies = timeout.saturating_add(timeout / 10 + CORE_TIMEOUT);
-            match cluster.open_log_known(name.as_str()).wait_timeout(timeout_of_copies) {
-                // The copy may be older than the log.
-                Err(Error::NoSuchLog { .. }) => ask_core(timeout),
-                known => known,
-            }
-        }
+        // The client's own time-out is to come first, because its error has the answers of the nodes. A node that is down
+        // takes a further second.
+        Err(_) => cluster
+            .open_log_known(name.as_str())
+            .wait_timeout(timeout.saturating_add(timeout / 10 + CORE_TIMEOUT)),
     }
+}
+
+/// Finds a partition of a log that may come from a cached catalog. The log may have grown since, so only the consistent core
+/// can say that the partition does not exist.
+fn look_up(
+    cluster: &Cluster,
+    log: &Log,
+    name: &LogName,
+    number: u64,
+    timeout: Duration,
+) -> Result<NamedPartition, Failure> {
+    if !log.uses_cached_catalog() || number < log.partition_count().into() {
+        return found_in(log, name, number);
+    }
+    let log = cluster.open_log(name.as_str()).wait_timeout(timeout).map_err(|error| {
+        Failure::failed(format!("cannot look up partition {number} of the log {name}: {error}"))
+    })?;
+    found_in(&log, name, number)
 }
 
 fn found_in(log: &Log, name: &LogName, number: u64) -> Result<NamedPartition, Failure> {
@@ -441,7 +458,12 @@ fn found_in(log: &Log, name: &LogName, number: u64) -> Result<NamedPartition, Fa
                 "the log {name} has no partition {number}: it has {partitions}, numbered from 0"
             ))
         })?;
-    Ok(NamedPartition { log: name.clone(), number, partition })
+    Ok(NamedPartition {
+        log: name.clone(),
+        number,
+        partition,
+        uses_cached_catalog: log.uses_cached_catalog(),
+    })
 }
 
 /// The JSON form of a log.
@@ -672,8 +694,9 @@ fn carry_out(command: Command) -> Result<Exit, Failure> {
                 );
                 return Err(Failure::usage(why).advise("name one with --partition"));
             }
-            let found = found_in(&log, name, args.partition.unwrap_or(0))?;
-            let by = args.by.resolve(&args.log.common)?;
+            let common = &args.log.common;
+            let found = look_up(&common.connect()?, &log, name, args.partition.unwrap_or(0), common.timeout)?;
+            let by = args.by.resolve(common)?;
             let trim = |by| found.partition.trim_with(by, args.before).wait().map(|bounds| bounds.start);
             let start = match trim(by) {
                 Err(error) if by == Authority::Force && awaits_backup(&error) => trim(Authority::Admin)

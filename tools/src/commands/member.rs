@@ -375,8 +375,11 @@ fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
     let read =
         ClientRequest::read(PartitionId(partition), ..Offset::ZERO, Level::Linearizable).within(REQUEST);
     match client.request(read).wait() {
-        Err(Error::Refused(error @ (RequestError::NoSuchPartition(_) | RequestError::LogDeleted))) => {
-            Err(Failure::failed(error))
+        Err(Error::Refused(error @ RequestError::NoSuchPartition(_))) => Err(Failure::failed(error)),
+        // The id may come from a cached catalog, so this says nothing about the log that the operator has named.
+        Err(Error::Refused(RequestError::LogDeleted)) => {
+            Err(Failure::failed(format!("partition {partition} does not exist any more"))
+                .advise("`tidelog status --partitions` lists the current partitions"))
         }
         _ => Ok(()),
     }

@@ -14,8 +14,7 @@ use tidelog::positions::ReadToken;
 use tidelog::reads::{Page, Start};
 use tidelog::{Error, Level as EngineLevel, Partition, Record, RequestError};
 use tidelog_net::reads::Target;
-use tidelog_net::{Client, ClientRequest};
-use tidelog_types::{NodeId, Offset, PartitionId};
+use tidelog_types::{NodeId, Offset};
 
 pub(crate) const READ_EXAMPLES: &str = "Examples:
   tidelog read --cluster 127.0.0.1:7101 --log default --from 0 --to 200 --output json
@@ -176,7 +175,6 @@ struct EndLine {
 
 /// The parameters of a read.
 pub(crate) struct ReadParameters {
-    pub(crate) partition: PartitionId,
     pub(crate) from: Start,
     pub(crate) to: Option<Offset>,
     pub(crate) level: EngineLevel,
@@ -188,11 +186,12 @@ pub(crate) struct ReadParameters {
 /// Reads piece by piece up to `to`, or to the end that the first answer names, and gives each record to `each`. Returns
 /// the first answer without its records.
 pub(crate) fn read_all(
-    client: &Client,
+    handle: &Partition,
     reading: &ReadParameters,
     mut each: impl FnMut(Record) -> Result<(), Failure>,
 ) -> Result<Page, Failure> {
-    let ReadParameters { partition, mut from, mut to, level, .. } = *reading;
+    let ReadParameters { mut from, mut to, level, .. } = *reading;
+    let (partition, handle) = (handle.id(), handle.at(reading.target.clone()).within(reading.timeout));
     let mut first = None;
     loop {
         let read = Request::Read(Read::Records {
@@ -203,8 +202,7 @@ pub(crate) fn read_all(
             level,
             wait_policy: WaitPolicy::NONE,
         });
-        let request = ClientRequest::new(read).at(reading.target.clone()).within(reading.timeout);
-        let mut page = match client.request(request).wait() {
+        let mut page = match handle.request(read, Ok).wait() {
             Ok(Reply::Records(records)) => Page::try_from(&*records).map_err(Failure::failed)?,
             Ok(_) => {
                 return Err(Failure::failed(
@@ -285,7 +283,6 @@ fn read(args: Args) -> Result<Exit, Failure> {
     let target = args.node.map_or(Target::Leader, |n| Target::Node(NodeId(n)));
     let from = args.start.resolve(&found.partition.at(target.clone()).within(args.timeout), level);
     let reading = ReadParameters {
-        partition: found.partition.id(),
         from: from.map_err(|error| Failure::failed(format!("{found}: {error}")))?.unwrap_or(Start::First),
         to: args.to.map(Offset),
         level,
@@ -293,7 +290,7 @@ fn read(args: Args) -> Result<Exit, Failure> {
         timeout: args.timeout,
     };
     let mut out = Printer::new();
-    let Page { bounds, high_water, staleness, .. } = read_all(&client, &reading, |record| {
+    let Page { bounds, high_water, staleness, .. } = read_all(&found.partition, &reading, |record| {
         Ok(args.print.record(&mut out, args.records.framing, &record)?)
     })?;
     if args.print.is_json() {

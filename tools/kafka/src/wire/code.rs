@@ -107,7 +107,6 @@ impl From<Error> for Code {
                 | E::Unavailable { reason: UnavailableReason::Unreadable, .. } => Code::STORAGE_ERROR,
                 E::SessionsFull { .. } => Code::NOT_ENOUGH_REPLICAS,
                 E::Truncated { .. } | E::BeyondEnd { .. } => Code::OFFSET_OUT_OF_RANGE,
-                E::LogDeleted => Code::UNKNOWN_TOPIC_OR_PARTITION,
                 E::TooLarge { .. } => Code::MESSAGE_TOO_LARGE,
                 E::SequenceGap { .. } => Code::OUT_OF_ORDER_SEQUENCE,
                 E::TokenTooOld { .. } => Code::INVALID_PRODUCER_EPOCH,
@@ -119,7 +118,9 @@ impl From<Error> for Code {
                 | E::Invalid { .. } => Code::POLICY_VIOLATION,
                 _ => Code::NOT_LEADER,
             },
-            Error::NoSuchLog { .. } | Error::Log(LogRefusal::NotFound) => Code::UNKNOWN_TOPIC_OR_PARTITION,
+            // `LogDeleted` and `NotFound` concern an id, which the gateway may have taken from an outdated catalog. The topic
+            // may have been created again, so these get retriable codes, and the retry looks the name up again.
+            Error::NoSuchLog { .. } => Code::UNKNOWN_TOPIC_OR_PARTITION,
             Error::InvalidName(_) | Error::Log(LogRefusal::BadName(_)) => Code::INVALID_TOPIC,
             Error::Log(LogRefusal::Exists { .. } | LogRefusal::Deleting { .. }) => Code::TOPIC_ALREADY_EXISTS,
             Error::Log(LogRefusal::TooFewNodes { .. }) => Code::INVALID_REPLICATION_FACTOR,
@@ -128,6 +129,19 @@ impl From<Error> for Code {
             }
             Error::Log(LogRefusal::Invalid(_)) => Code::INVALID_CONFIG,
             _ => Code::REQUEST_TIMED_OUT,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deleted_log_id_does_not_make_its_topic_unknown() {
+        for error in [Error::from(RequestError::LogDeleted), Error::Log(LogRefusal::NotFound)] {
+            let code = Code::from(error);
+            assert!(code.is_retriable() && code != Code::UNKNOWN_TOPIC_OR_PARTITION);
         }
     }
 }

@@ -88,14 +88,13 @@ impl DemoLog {
         mut each: impl FnMut(Record),
     ) -> Result<(), Failure> {
         let reading = ReadParameters {
-            partition: self.log.partition(partition as u32).id(),
             from: Start::First,
             to: None,
             level: Level::Local,
             target: Target::Node(NodeId(node)),
             timeout: Duration::from_secs(30),
         };
-        let read = read_all(&self.client, &reading, |record| {
+        let read = read_all(&self.log.partition(partition as u32), &reading, |record| {
             each(record);
             Ok(())
         });

@@ -101,6 +101,41 @@ fn a_node_that_is_cut_off_does_not_decide_which_log_has_a_name() {
     });
 }
 
+/// Regression: after a restart of all nodes, the cached catalogs were old, and commands reported a live log as deleted.
+#[test]
+fn an_outdated_catalog_never_reports_a_live_log_as_deleted_or_missing() {
+    scenario(|s| {
+        let stale = s.others(s.leader(CORE))[0];
+        let client = s.client_of(&s.others(stale));
+        let old = create(s, &client, LogOptions::until_trimmed());
+        s.converge();
+        s.isolate(stale);
+        delete(s, &client, &old);
+        let new = create(s, &client, LogOptions::until_trimmed());
+        s.wait(client.handle.cluster().create_log("later", LogOptions::until_trimmed())).unwrap();
+        s.others(stale).into_iter().for_each(|node| s.crash(node));
+        s.heal();
+
+        let late = s.client();
+        let cluster = late.handle.cluster();
+        let cached = s.wait(cluster.open_log_known("wal")).unwrap();
+        assert_eq!((cached.id(), cached.uses_cached_catalog()), (old.id(), true));
+        let missing = s.wait(cluster.clone().within(secs(3)).open_log_known("later")).unwrap_err();
+        assert!(missing.is_transient(), "{missing}");
+
+        s.start_all();
+        s.converge();
+        until_nothing_is_left(s);
+        let (partition, stale) = (cached.partition(0), Error::StaleCatalog);
+        assert_eq!(s.wait(partition.describe()), Err(stale.clone()));
+        assert_eq!(s.wait(partition.append("late")), Err(stale.clone()));
+        assert_eq!(s.wait(partition.take_over()).err(), Some(stale.clone()));
+        assert_eq!(s.wait(partition.tail(Start::First).next()), Some(Err(TailError::Failed(stale))));
+        assert_eq!(s.wait(cluster.open_log_known("wal")).unwrap().id(), new.id());
+        assert!(matches!(s.wait(cluster.open_log_known("never")), Err(Error::NoSuchLog { .. })));
+    });
+}
+
 /// Two nodes have acknowledged a record. If the wiped one began the partition again, it could elect the third.
 #[test]
 fn a_wiped_node_does_not_begin_a_created_partition_again() {
