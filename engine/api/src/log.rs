@@ -156,10 +156,10 @@ impl Log {
             Err(Error::Refused(RequestError::FenceRequired | RequestError::TokenTooOld { .. })) => 2,
             answer => u8::from(answer.is_ok()),
         };
-        // The core denies the same clients, and names the seal in its error.
+        // The core denies the same clients, and names the seal in its error. But it does not see whose token they use.
         answers
             .into_iter()
-            .filter(|answer| !answer.as_ref().is_err_and(Error::is_denied))
+            .filter(|answer| by.fence().is_some() || !answer.as_ref().is_err_and(Error::is_denied))
             .max_by_key(weight)
             .transpose()
             .map(drop)

@@ -168,7 +168,7 @@ impl Partition {
     /// new session, whose sequence numbers begin at 1.
     pub fn close_session(&self, key: SessionKey, session: SessionId) -> Pending<()> {
         let operation = Operation::CloseSession { key, session };
-        self.request(Request::Write(Write::Operate { partition: self.id, operation }), |_| Ok(()))
+        self.request(Request::operate(self.id, operation), |_| Ok(()))
     }
 
     // --- reading -----------------------------------------------------------------------------------------
@@ -394,7 +394,7 @@ impl Partition {
     }
 
     fn operate<T>(&self, operation: Operation, map: ReplyMapper<T>) -> Pending<T> {
-        self.request(Request::Write(Write::Operate { partition: self.id, operation }), map)
+        self.request(Request::operate(self.id, operation), map)
     }
 
     pub(crate) fn read_bytes_max(&self) -> u32 {

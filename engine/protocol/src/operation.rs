@@ -3,7 +3,7 @@
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidelog_types::{
-    At, Authority, CursorName, Era, LogSettings, NodeId, Offset, PackedName, SessionId, SessionKey,
+    At, Authority, CursorName, Era, Fence, LogSettings, NodeId, Offset, PackedName, SessionId, SessionKey,
 };
 
 /// An operation that the leader of a partition carries out. It is answered when its effect is committed.
@@ -63,6 +63,22 @@ pub enum Operation {
         /// The session. A late copy of the request thus cannot end a later session of the key.
         session: SessionId,
     },
+}
+
+impl Operation {
+    /// The fencing token under which the operation is requested, if it names one.
+    pub const fn fence(&self) -> Option<Fence> {
+        match self {
+            Operation::Trim { by, .. }
+            | Operation::Seal { by }
+            | Operation::SetCursor { by, .. }
+            | Operation::DeleteCursor { by, .. } => by.fence(),
+            Operation::TakeOver { .. }
+            | Operation::Describe
+            | Operation::BeginEra(_)
+            | Operation::CloseSession { .. } => None,
+        }
+    }
 }
 
 /// The time until a cursor expires, in milliseconds. With 0 it never expires.

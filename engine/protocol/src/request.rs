@@ -188,6 +188,8 @@ pub enum Write {
         partition: PartitionId,
         /// The operation.
         operation: Operation,
+        /// The client that sends it. This is not on the wire: the node that has the connection sets it.
+        by: PrincipalId,
     },
     /// Have the consistent core carry out a command. This is the only way for a client to write to the core. The
     /// answer is that of an append, with the command's outcome as its result.
@@ -280,6 +282,11 @@ impl Request {
     /// Returns a request to append a batch with these options.
     pub fn append(partition: PartitionId, options: AppendOptions, batch: Batch) -> Request {
         Request::append_with(partition, options, Some(tidelog_types::checksum(batch.payload())), batch)
+    }
+
+    /// Returns a request to carry out an operation on a partition.
+    pub const fn operate(partition: PartitionId, operation: Operation) -> Request {
+        Request::Write(Write::Operate { partition, operation, by: PrincipalId::NONE })
     }
 
     /// Like [`Self::append`], but the checksum is computed only when the batch leaves this process, in a frame or in an

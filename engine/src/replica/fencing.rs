@@ -1,7 +1,26 @@
-//! The check of a fencing token against the grants of the consistent core.
+//! The checks of a fencing token against the grants of the consistent core: who may use it, and whether it is valid.
 
+use crate::request::RequestError;
 use tidelog_metadata::GrantedTokens;
-use tidelog_types::Fence;
+use tidelog_types::{Fence, PrincipalId};
+
+/// Rejects a request of the client `by` that names the token of another client's lease or task. Appends and operations both
+/// pass here. Only the partition's leader can decide this, because the node that has the connection may not know the grant yet.
+#[inline]
+pub(super) fn check_holder(
+    fence: Option<Fence>,
+    by: PrincipalId,
+    granted: &GrantedTokens,
+) -> Result<(), RequestError> {
+    let newest =
+        fence.filter(|fence| by != PrincipalId::NONE && fence.token == granted.newest(fence.resource));
+    match newest.and_then(|fence| granted.owner(fence.resource)) {
+        Some(holder) if holder != by => Err(RequestError::Denied {
+            why: "the fencing token belongs to another principal: acquire the resource yourself".into(),
+        }),
+        _ => Ok(()),
+    }
+}
 
 /// The result of checking an append's fencing token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -68,17 +68,13 @@ impl<'a> OperationRules<'a> {
             {
                 Some(RequestError::Truncated { first })
             }
-            Operation::Trim { by, .. }
-            | Operation::Seal { by }
-            | Operation::SetCursor { by, .. }
-            | Operation::DeleteCursor { by, .. } => {
+            _ => {
                 // The successor's token may never reach the log: a seal or a quota refuses its appends.
-                let fence = by.fence()?;
+                let fence = operation.fence()?;
                 let newest = cx.granted.newest(fence.resource);
                 let has_successor = (fence.token < newest).then_some(RequestError::TokenTooOld { newest });
                 refusal_of_grant(self.replica.log(), cx.granted, fence).or(has_successor)
             }
-            _ => None,
         }
     }
 

@@ -89,7 +89,7 @@ impl PartitionReplica {
             Request::Write(Write::OpenSession { key, terms, .. }) => {
                 self.open_session(cx, origin, key, terms)
             }
-            Request::Write(Write::Operate { operation, .. }) => self.operate(cx, origin, operation),
+            Request::Write(Write::Operate { operation, by, .. }) => self.operate(cx, origin, operation, by),
             Request::Write(Write::Import { ref entries, .. }) => self.import(cx, origin, entries),
             Request::Read(Read::Records { from, to, bytes_max, level, wait_policy, .. }) => {
                 let whole = PendingRead::new(cx.clock.now, origin, level, wait_policy);

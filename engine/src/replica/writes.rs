@@ -5,7 +5,7 @@
 //! committed state. It never waits for a state machine.
 
 use super::applier::Applier;
-use super::fencing::{FenceCheck, check_token};
+use super::fencing::{FenceCheck, check_holder, check_token};
 use super::log_writer::AppendSource;
 use super::operations::OperationRules;
 use super::packing::{Pack, PackLimits, packed_records};
@@ -183,7 +183,16 @@ impl PartitionReplica {
     // --- operations -----------------------------------------------------------------------------------------
 
     /// Proposes the entry of an operation, and answers when the log is committed up to its present end.
-    pub(super) fn operate(&mut self, cx: &mut Context<'_>, origin: Origin, operation: Operation) {
+    pub(super) fn operate(
+        &mut self,
+        cx: &mut Context<'_>,
+        origin: Origin,
+        operation: Operation,
+        client: PrincipalId,
+    ) {
+        if let Err(denied) = check_holder(operation.fence(), client, cx.granted) {
+            return cx.respond(origin, Err(denied));
+        }
         if self.reads.rounds() >= READS_WAITING_MAX {
             return cx.respond(origin, Err(RequestError::busy(RETRY_AFTER)));
         }
@@ -422,12 +431,12 @@ fn refusal_of_append(
         Err(why) => return Some(RequestError::invalid(InvalidReason::Batch, why.to_string())),
     };
     if by != PrincipalId::NONE {
-        let of_session = session.and_then(|of| log.session_owner(of.session));
-        let newest = fence.filter(|fence| fence.token == granted.newest(fence.resource));
-        let of_lease = newest.and_then(|fence| granted.owner(fence.resource));
-        if of_session.into_iter().chain(of_lease).any(|it| it != by) {
-            let why = "the session or the lease of the append belongs to another principal".into();
+        if session.and_then(|of| log.session_owner(of.session)).is_some_and(|owner| owner != by) {
+            let why = "the session of the append belongs to another principal".into();
             return Some(RequestError::Denied { why });
+        }
+        if let Err(denied) = check_holder(fence, by, granted) {
+            return Some(denied);
         }
     }
     let state = log.newest_state();

@@ -214,7 +214,7 @@ impl Process {
     /// Trims, and gives the low-water mark the time to follow.
     fn trim(&mut self, before: u64) -> Option<()> {
         let operation = Operation::Trim { before: Offset(before).into(), by: Default::default() };
-        self.ask(Request::Write(Write::Operate { partition: P, operation }))?.unwrap();
+        self.ask(Request::operate(P, operation))?.unwrap();
         self.run_for(Duration::from_millis(200))
     }
 

@@ -235,14 +235,12 @@ impl AccessGate {
         match request {
             _ if caller.id == PrincipalId::NONE => {}
             Request::Write(Write::Append { by, .. }) => *by = caller.id,
-            Request::Write(
-                Write::OpenSession { key, .. }
-                | Write::Operate {
-                    operation: Operation::TakeOver { key, .. } | Operation::CloseSession { key, .. },
-                    ..
-                },
-            ) => {
-                *key = caller.id.session_key(*key);
+            Request::Write(Write::OpenSession { key, .. }) => *key = caller.id.session_key(*key),
+            Request::Write(Write::Operate { operation, by, .. }) => {
+                *by = caller.id;
+                if let Operation::TakeOver { key, .. } | Operation::CloseSession { key, .. } = operation {
+                    *key = caller.id.session_key(*key);
+                }
             }
             Request::Write(Write::Command { command }) if !is_admin => {
                 *command = Command::with_author(command, caller.id).into()
@@ -301,6 +299,9 @@ fn details(request: &Request) -> Vec<String> {
         },
         Request::Read(Read::Export { partition, .. } | Read::Records { partition, .. })
         | Request::Write(Write::Import { partition, .. }) => format!("partition {partition}"),
+        Request::Write(Write::Operate { partition, operation, .. }) => {
+            format!("Operate {{ partition: {partition:?}, operation: {operation:?} }}")
+        }
         Request::Write(write) => format!("{write:?}"),
         Request::Read(read) => format!("{read:?}"),
         Request::Admin(admin) => format!("{admin:?}"),

@@ -461,7 +461,11 @@ impl ClientServer {
             }
             (
                 _,
-                &Request::Write(Write::Operate { partition, operation: Operation::CloseSession { key, .. } }),
+                &Request::Write(Write::Operate {
+                    partition,
+                    operation: Operation::CloseSession { key, .. },
+                    ..
+                }),
             ) => {
                 client.requests.close_session(partition, key);
             }

@@ -99,7 +99,7 @@ impl RemotePartition {
     }
 
     pub(crate) async fn operate(&self, operation: Operation) -> Result<Bounds> {
-        let request = ClientRequest::new(Request::Write(Write::Operate { partition: self.id, operation }));
+        let request = ClientRequest::new(Request::operate(self.id, operation));
         if let Reply::Bounds(bounds) = self.ask(request).await? { Ok(bounds) } else { Err(self.bad_answer()) }
     }
 

@@ -12,7 +12,7 @@ use tidelog::{Level, LocalReplica, Offset};
 use tidelog_metadata::Right;
 use tidelog_net::internal::Pool;
 use tidelog_protocol::kafka::KafkaBatch;
-use tidelog_protocol::{Operation, Request, Start, Write};
+use tidelog_protocol::{Operation, Request, Start};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Authority, BatchHead, ReplicatedMs};
 
@@ -120,10 +120,7 @@ pub(crate) async fn trim(client: &Client<'_>, request: delete_records::Request) 
             offset => Offset(offset.try_into().or(Err(Code::OFFSET_OUT_OF_RANGE))?),
         };
         let operation = Operation::Trim { before: before.into(), by: Authority::None };
-        client
-            .pass(Request::Write(Write::Operate { partition: replica.id(), operation }))
-            .await
-            .map_err(|it| it.code)?;
+        client.pass(Request::operate(replica.id(), operation)).await.map_err(|it| it.code)?;
         Ok(replica.trim(before).await?.start.0.cast_signed())
     };
     let (mut answers, time) = (Vec::new(), crate::topics::admin_time(request.timeout_ms));

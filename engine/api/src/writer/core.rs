@@ -333,7 +333,7 @@ impl WriterCore {
         self.options.entries_in_flight = self.options.sends_in_flight;
         self.leave_session();
         match self.options.mode {
-            WriterMode::Shared => (CLOSING, Request::Write(Write::Operate { partition, operation })),
+            WriterMode::Shared => (CLOSING, Request::operate(partition, operation)),
             WriterMode::TakeOver { .. } => (OPENING, self.opening()),
         }
     }
@@ -347,10 +347,9 @@ impl WriterCore {
         let (partition, key) = (self.partition, self.key);
         let window = u16::try_from(self.options.entries_in_flight).expect("few entries are in flight");
         match self.options.mode {
-            WriterMode::TakeOver { token } if !self.is_open() => Request::Write(Write::Operate {
-                partition,
-                operation: Operation::TakeOver { key, token, window },
-            }),
+            WriterMode::TakeOver { token } if !self.is_open() => {
+                Request::operate(partition, Operation::TakeOver { key, token, window })
+            }
             _ => Request::Write(Write::OpenSession { partition, key, terms: SessionTerms::random(window) }),
         }
     }
@@ -360,7 +359,7 @@ impl WriterCore {
         let session = self.session.take_if(|_| self.is_closing && self.in_flight == 0)?;
         self.in_flight += 1;
         let operation = Operation::CloseSession { key: self.key, session };
-        Some((CLOSING, Request::Write(Write::Operate { partition: self.partition, operation })))
+        Some((CLOSING, Request::operate(self.partition, operation)))
     }
 
     fn opened(&mut self, answer: Result<Reply, Error>, now: Monotonic) {

@@ -63,7 +63,7 @@ pub fn request_head(number: u64, request: &Request) -> (FrameKind, [u64; 5]) {
             let to = to.map_or(NO_END, Offset::get);
             (FrameKind::Read, [number, partition.0, from, to, u64::from(*bytes_max) | codes << 32])
         }
-        Request::Write(Write::Operate { partition, operation }) => {
+        Request::Write(Write::Operate { partition, operation, .. }) => {
             let crc = tidelog_types::checksum(&operation_bytes(operation));
             let window = if let Operation::TakeOver { window, .. } = operation { *window } else { 0 };
             (FrameKind::Operate, [number, partition.0, 0, window.into(), u64::from(crc)])
@@ -353,7 +353,7 @@ fn decode_other(header: &FrameHeader, payload: Bytes) -> Result<ClientCall, Wire
         }
         FrameKind::Operate if a == 0 => match decode_operation(&payload) {
             Some(operation) if u64::from(tidelog_types::checksum(&payload)) == c => {
-                Request::Write(Write::Operate { partition, operation: with_window(operation, b)? })
+                Request::operate(partition, with_window(operation, b)?)
             }
             _ => return Err(WireError::Field("operation")),
         },

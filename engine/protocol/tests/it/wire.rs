@@ -121,9 +121,7 @@ fn cursor_name() -> impl Strategy<Value = CursorName> {
 
 #[test]
 fn operations_without_force_have_the_bytes_of_the_first_release() {
-    let bytes = |operation| {
-        wire::request_payload(&Request::Write(Write::Operate { partition: PartitionId(0), operation }))
-    };
+    let bytes = |operation| wire::request_payload(&Request::operate(PartitionId(0), operation));
     let fence = Fence { resource: ResourceId::own(5), token: 6 };
     let (all, name) = ([Authority::None, fence.into(), Authority::Force], "a".parse().unwrap());
     assert_eq!(all.map(|by| bytes(Operation::Seal { by })), [&[1, 0][..], &[1, 1, 5, 6], &[1, 2]]);
@@ -287,7 +285,7 @@ prop_compose! {
         let writes = [
             Write::Append { partition, session, conditions, batch, payload_crc, by },
             Write::OpenSession { partition, key: SessionKey(key), terms },
-            Write::Operate { partition, operation },
+            Write::Operate { partition, operation, by: Default::default() },
             Write::Import { partition, entries: bytes.clone().into() },
             Write::Command { command: bytes.into() },
         ];

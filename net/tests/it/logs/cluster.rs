@@ -14,7 +14,7 @@ use tidelog_metadata::{
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error};
 use tidelog_net::internal::{Limits, Security};
-use tidelog_protocol::{Description, Level, Operation, PartitionStatus, Reply, Request, Write};
+use tidelog_protocol::{Description, Level, Operation, PartitionStatus, Reply, Request};
 use tidelog_sim::World;
 use tidelog_testing::internal::{BareClient, SimNodes, SimProcess, net_options};
 use tidelog_types::{LogId, NodeId, PartitionId};
@@ -244,8 +244,7 @@ impl Cluster {
     }
 
     pub(crate) fn describe(&mut self, partition: PartitionId) -> Description {
-        let request =
-            ClientRequest::new(Request::Write(Write::Operate { partition, operation: Operation::Describe }));
+        let request = ClientRequest::new(Request::operate(partition, Operation::Describe));
         let Ok(Reply::Described(description)) = self.ask(request) else { panic!("no description") };
         *description
     }

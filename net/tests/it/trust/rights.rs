@@ -16,7 +16,7 @@ pub(super) fn requests(log: LogId) -> Vec<(&'static [Right], Vec<ClientRequest>)
     use ClientRequest as R;
     const CORE: PartitionId = PartitionId::CORE;
     let (one, name, at) = (NodeId(1), || "def".to_owned(), At::from(Offset(0)));
-    let operate = |partition, operation| R::new(Request::Write(Write::Operate { partition, operation }));
+    let operate = |partition, operation| R::new(Request::operate(partition, operation));
     let (command, query) = (|it| R::command(&it), |it: Query| R::query(CORE, it.encode(), Level::Local));
     let [cursor, held] = ["c", "tidelog-backup-1"].map(|name| name.parse().unwrap());
     let fenced =
@@ -234,6 +234,31 @@ fn sessions_and_leases_belong_to_their_principal() {
     cluster.act_as(owner);
     assert_eq!(open(&mut cluster), session);
     uses.into_iter().for_each(|request| drop(cluster.ask(request).unwrap()));
+}
+
+#[test]
+fn no_operation_accepts_the_fencing_token_of_another_client() {
+    let pki = Pki::new();
+    let mut cluster = pki.cluster(1);
+    let holder = cluster.enrol(&pki, "holder", &BY_PREFIX, "");
+    let Ok(Outcome::Granted { lease, resource }) = cluster.command(&hold("lock")) else { panic!() };
+    let (by, at) = (Fence { resource, token: lease }.into(), At::from(Offset(1)));
+    let name: CursorName = "reader".parse().unwrap();
+    let requests = [
+        Operation::SetCursor { name: name.pack(), at, expiry: None.into(), by },
+        Operation::DeleteCursor { name, by },
+        Operation::Trim { before: at, by },
+        Operation::Seal { by },
+    ]
+    .map(|operation| ClientRequest::new(Request::operate(P, operation)));
+    cluster.enrol(&pki, "owner", &[OwnLogs], "");
+    for request in requests.clone() {
+        fails_with(cluster.ask(request), "the fencing token belongs to another principal");
+    }
+    cluster.act_as(holder);
+    for request in requests {
+        cluster.ask(request).unwrap();
+    }
 }
 
 #[test]

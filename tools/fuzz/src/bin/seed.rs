@@ -60,7 +60,7 @@ fn main() {
     let (partition, at) = (PartitionId(0), Offset(1).into());
     let (name, expiry) =
         ("backup".parse::<tidelog_types::CursorName>().expect("a name"), Some(Duration::from_secs(60)));
-    let operate = |operation| Request::Write(Write::Operate { partition, operation });
+    let operate = |operation| Request::operate(partition, operation);
     let (from, to, level, wait_policy) = (Start::At(at), Some(Offset(20)), Level::Local, Default::default());
     let mut requests = Vec::new();
     for (name, request) in [

@@ -7,7 +7,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tidelog::internal::request::{Operation, Read, Request, Until, Write};
+use tidelog::internal::request::{Operation, Read, Request, Until};
 use tidelog::writes::Authority;
 use tidelog::{Batch, Error, Level};
 use tidelog_metadata::{Command, LogSpec, Query};
@@ -99,7 +99,7 @@ impl Flood {
             }
             Flood::Trims => {
                 let operation = Operation::Trim { before: Offset::ZERO.into(), by: Authority::None };
-                ClientRequest::new(Request::Write(Write::Operate { partition, operation }))
+                ClientRequest::new(Request::operate(partition, operation))
             }
             Flood::Sessions => ClientRequest::open_session(partition, SessionKey(n.into())),
             Flood::Watches if !n.is_multiple_of(16) => watch(1 << 40),
