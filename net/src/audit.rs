@@ -39,7 +39,7 @@ fn name(who: Option<&Principal>) -> String {
 }
 
 /// Logs a request of an admin, before it is carried out.
-pub(crate) fn allowed(who: Option<&Principal>, from: SocketAddr, what: &str) {
+pub fn allowed(who: Option<&Principal>, from: SocketAddr, what: &str) {
     tracing::info!(target: "audit", who = name(who), %from, what, "allowed");
 }
 

@@ -59,7 +59,7 @@ mod wire;
 pub mod internal {
     pub use crate::access::gateway::{PortClient, PortGate};
     pub use crate::accounts::Pool;
-    pub use crate::audit::{Audit, CLIENT_LINE};
+    pub use crate::audit::{Audit, CLIENT_LINE, allowed as audit_allowed};
     pub use crate::descriptors::descriptors;
     pub use crate::open::{credentials, refusals, setting_refusals};
     pub use crate::options::{Limits, NetOptions, Security, Tls};

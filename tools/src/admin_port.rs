@@ -21,7 +21,7 @@ use tidelog::config::Config;
 use tidelog::{Engine, Level};
 use tidelog_bench::clock::{self, Moment};
 use tidelog_metadata::{Answer, Query, Right};
-use tidelog_net::internal::Audit;
+use tidelog_net::internal::{Audit, audit_allowed};
 use tidelog_types::{Monotonic, PartitionId, Principal, PrincipalId};
 
 /// The longest wait for the status, which the metrics of logs need.
@@ -130,9 +130,14 @@ impl http::Site for AdminPort {
         self.audit().refused(who, from, &format!("the admin port: {why}"));
     }
 
-    fn page(&self, path: &str, who: Option<&Principal>) -> Response {
+    fn page(&self, path: &str, who: Option<&Principal>, from: SocketAddr) -> Response {
         if let Some(why) = self.denial(path, who) {
+            self.refused(who, from, &format!("{path:.64}: {}", why.trim_end()));
             return Response::text(403, why);
+        }
+        // These pages show the configuration and the log, including the audit. Probes and metrics are polled, and get no line.
+        if path.starts_with("/debug/") {
+            audit_allowed(who, from, &format!("the admin port: {path:.64}"));
         }
         let engine = self.engine.get();
         let (reports, live) = (engine.map(Engine::reports).unwrap_or_default(), self.pulse().check());

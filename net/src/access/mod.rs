@@ -18,7 +18,7 @@ use std::sync::Arc;
 use tidelog::internal::roster::Roster;
 use tidelog_connection::ProvenIdentity;
 use tidelog_metadata::{
-    Account, AccountChange, Command, Grant, PartitionLifecycle, PartitionMap, Quota, Right,
+    Account, AccountChange, Command, Grant, PartitionLifecycle, PartitionMap, Query, Quota, Right,
 };
 use tidelog_protocol::{
     AuditPolicy, BusyReason, Cost, Operation, Read, Request, RequestError, UnavailableReason, Write,
@@ -303,6 +303,9 @@ fn details(request: &Request) -> Vec<String> {
             format!("Operate {{ partition: {partition:?}, operation: {operation:?} }}")
         }
         Request::Write(write) => format!("{write:?}"),
+        Request::Read(Read::Query { query, .. }) => {
+            Query::decode(query).iter().map(|it| format!("{it:?}")).collect()
+        }
         Request::Read(read) => format!("{read:?}"),
         Request::Admin(admin) => format!("{admin:?}"),
     };
@@ -373,11 +376,15 @@ mod tests {
     #[test]
     fn no_filler_pushes_a_grant_out_of_the_audit() {
         let filler = (0..40).map(|n| Grant::prefix(Right::ReadLogs, format!("{n:0120}")));
-        let change = AccountChange::Grant(filler.chain([Grant::prefix(Right::Admin, "")]).collect());
-        let command = Command::Account { name: "friend".into(), change }.encode().into();
-        assert_eq!(
-            details(&Request::Write(Write::Command { command }))[40],
-            "client friend gets Admin: admin"
-        );
+        let grants = Vec::from_iter(filler.chain([Grant::prefix(Right::Admin, "")]));
+        for (change, verb) in
+            [(AccountChange::Grant(grants.clone()), "gets"), (AccountChange::Withdraw(grants), "loses")]
+        {
+            let command = Command::Account { name: "friend".into(), change }.encode().into();
+            assert_eq!(
+                details(&Request::Write(Write::Command { command }))[40],
+                format!("client friend {verb} Admin: admin")
+            );
+        }
     }
 }

@@ -224,6 +224,6 @@ fn of_query(query: Query, map: Option<&PartitionMap>) -> Requirement {
             of_map().taking(LIST_US)
         }
         Query::Progress(_) => of_map().taking(map.map_or(0, |map| map.partitions() as u64 / 16)),
-        Query::Accounts(_) => need("list rights and quotas", &[Admin], GrantSubject::Any),
+        Query::Accounts(_) => Requirement { audited: AuditPolicy::Once, ..admin("list rights and quotas") },
     }
 }

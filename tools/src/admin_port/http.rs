@@ -42,9 +42,9 @@ impl Response {
 /// The content of a port.
 pub(super) trait Site: Sync {
     /// Returns the page for a path and a caller.
-    fn page(&self, path: &str, who: Option<&Principal>) -> Response;
+    fn page(&self, path: &str, who: Option<&Principal>, from: SocketAddr) -> Response;
 
-    /// Takes note of a failed handshake, or of a page with the code 403.
+    /// Takes note of a failed handshake.
     fn refused(&self, who: Option<&Principal>, from: SocketAddr, why: &str);
 }
 
@@ -96,11 +96,7 @@ fn answer(stream: &TcpStream, tls: Option<&dyn LayerFactory>, site: &dyn Site) -
             (Ok(false), ..) if read > 0 && bytes < HEAD_BYTES_MAX => continue,
             (Ok(true), Some(method @ ("GET" | "HEAD")), Some(path)) => {
                 let path = path.split_once('?').map_or(path, |(path, _)| path);
-                let page = site.page(path, stream.principal());
-                if page.code == 403 {
-                    site.refused(stream.principal(), from, &format!("{path:.64}: {}", page.body.trim_end()));
-                }
-                (page, method == "GET")
+                (site.page(path, stream.principal(), from), method == "GET")
             }
             (Ok(true), ..) => (Response::text(405, "This port only answers GET and HEAD.\n"), true),
             _ => (Response::text(400, "This port takes HTTP/1 requests of at most 8 KiB.\n"), true),
@@ -182,7 +178,7 @@ mod tests {
     struct Echo;
 
     impl Site for Echo {
-        fn page(&self, path: &str, _: Option<&Principal>) -> Response {
+        fn page(&self, path: &str, _: Option<&Principal>, _: SocketAddr) -> Response {
             Response::text(200, path)
         }
 

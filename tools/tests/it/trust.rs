@@ -6,6 +6,8 @@ use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
+use tidelog_connection::LayerFactory;
+use tidelog_tls::{Credentials, Files};
 
 fn command(dir: &Path, line: &str) -> Command {
     let mut command = Command::new(PROGRAM);
@@ -16,6 +18,16 @@ fn command(dir: &Path, line: &str) -> Command {
 #[track_caller]
 fn expect(said: &ProgramOutput, code: i32, words: &str) {
     assert!(said.code == code && (said.stdout.contains(words) || said.stderr.contains(words)), "{said:?}");
+}
+
+/// Runs a TLS handshake until the other end rejects it or closes the connection.
+fn shake_hands(address: &str, files: Files) {
+    let (mut tls, mut buffer) = (Credentials::load(files).unwrap().dialled(), [0; 4096]);
+    let mut stream = std::net::TcpStream::connect(address).unwrap();
+    while stream.write_all(&tls.encode(&[])).is_ok()
+        && let Ok(bytes @ 1..) = stream.read(&mut buffer)
+        && tls.decode(&buffer[..bytes], &mut |_| {}).is_ok()
+    {}
 }
 
 fn assert_private(path: &Path) {
@@ -79,6 +91,15 @@ fn rights_are_granted_enforced_audited_and_revoked() {
         flate2::read::GzDecoder::new(file).read_to_string(&mut bundle).unwrap();
         assert_eq!((bundle.contains("tidelog_live"), bundle.contains("allowed who=")), (true, sees_log));
     }
+    node.wait_logged(&["what=\"the admin port: /debug/log\""]);
+    expect(&by("admin", "acl list"), 0, "shop");
+    node.wait_logged(&["list rights and quotas"]);
+    expect(&local("pki init --dir other"), 0, "wrote");
+    expect(&local("pki issue client admin --dir other"), 0, "wrote");
+    let [ca, certificate, key] =
+        ["ca.pem", "other/client-admin.pem", "other/client-admin.key"].map(|it| dir.path().join(it));
+    shake_hands(&admin_port, Files { ca, certificate, key });
+    node.wait_logged(&["the admin port: TLS: the other end's certificate is not signed by a CA"]);
     expect(&by("admin", "acl revoke admin"), 2, "cannot revoke itself");
     expect(&by("admin", "acl revoke shop --wait 60s"), 0, "is revoked");
     expect(&by("shop", "read"), 1, "client shop is revoked");
