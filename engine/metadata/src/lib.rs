@@ -63,6 +63,7 @@ mod stalls;
 mod strays;
 mod table;
 mod voters;
+mod watches;
 
 pub use access::{Access, Account, AccountChange, EVERY_CLIENT, GRANTS_MAX, Grant, Quota, Right};
 pub use catalog::{
@@ -99,6 +100,7 @@ pub use stalls::{Stall, stalls};
 pub use strays::LearnerTracker;
 pub use table::{Eras, PartitionEntry};
 pub use voters::{CoreMembers, Presence, first_voters, next_core_members, voters_of};
+pub use watches::{ClaimHistory, WatchIndex, WatchProgress};
 
 use keys::Keys;
 use leases::Leases;

@@ -1,3 +1,5 @@
+mod watches;
+
 use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;

@@ -6,6 +6,7 @@
 //! entry is damaged here, if the state machine has stopped or is rebuilt, or if this node stops leading first.
 
 use super::Waiter;
+use super::core_machine::CoreMachine;
 use super::machine::Machine;
 use super::slot::GuardedMachine;
 use super::stall::CoreStall;
@@ -17,6 +18,7 @@ use crate::model::state_machine::{Results, StateMachine};
 use crate::request::{InvalidReason, NoResult, Reply, RequestError, Response, UnavailableReason};
 use crate::services::CallHandle;
 use bytes::Bytes;
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 use tidelog_consensus::Replica;
@@ -80,6 +82,12 @@ impl Applier {
 
     pub(super) fn machine(&self) -> Option<&Machine> {
         self.machine.as_ref().map(|it| &it.machine)
+    }
+
+    /// The state machine of the consistent core, if this replica has it and it can be read.
+    pub(super) fn core_machine(&self) -> Option<&CoreMachine> {
+        let machine: &dyn Any = self.machine().filter(|_| !self.is_unavailable())?.on_shard()?;
+        machine.downcast_ref()
     }
 
     pub(super) fn machine_mut(&mut self) -> Option<&mut Machine> {

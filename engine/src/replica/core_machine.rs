@@ -7,7 +7,7 @@ use crate::mailbox::life_cycle::words;
 use crate::model::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine};
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use tidelog_metadata::{Command, Core, Query};
+use tidelog_metadata::{ClaimHistory, Command, Core, Query};
 use tidelog_types::{Index, Position};
 
 /// The maximum number and total size of the commands between two checkpoints.
@@ -21,6 +21,7 @@ pub(crate) struct CoreMachine {
     redo: Vec<(Position, Vec<u8>)>,
     redo_bytes: usize,
     result: Vec<u8>,
+    claims: ClaimHistory,
     /// The last entry that frees space, or that may do so because it came in a snapshot.
     last_deletion: Index,
     /// See [`crate::model::options::Options::core_fault`].
@@ -36,6 +37,7 @@ impl CoreMachine {
             redo: Vec::new(),
             redo_bytes: 0,
             result: Vec::new(),
+            claims: ClaimHistory::default(),
             last_deletion: Index::ZERO,
             fault,
         }
@@ -43,6 +45,11 @@ impl CoreMachine {
 
     pub(crate) fn core(&self) -> &Core {
         &self.core
+    }
+
+    /// The resources and task groups that have changed lately, for the queries that wait.
+    pub(super) fn claims(&self) -> &ClaimHistory {
+        &self.claims
     }
 
     pub(super) fn last_deletion(&self) -> Index {
@@ -78,6 +85,7 @@ impl CoreMachine {
             )));
         }
         let applied = catch_unwind(AssertUnwindSafe(|| {
+            self.claims.record(&self.core, at.index, command);
             self.core.apply(at, command).encode(&mut self.result);
             self.fault.inspect(|fault| fault(command));
         }));
@@ -124,6 +132,7 @@ impl StateMachine for CoreMachine {
     fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
         self.core.restore(snapshot)?;
         self.last_deletion = at.position.index;
+        self.claims = ClaimHistory::after_snapshot(at.position.index);
         self.take_checkpoint();
         Ok(())
     }

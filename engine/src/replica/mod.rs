@@ -114,7 +114,6 @@ use retainer::{Retainer, RetentionView};
 use schedule::Schedule;
 use snapshots::{Installation, Snapshotter};
 use stall::CoreStall;
-use std::any::Any;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
@@ -702,13 +701,7 @@ impl PartitionReplica {
 
     /// The state of the core. `None` if this is a replica of another partition, or the state is being restored.
     pub(crate) fn core(&self) -> Option<&Core> {
-        self.core_machine().map(CoreMachine::core)
-    }
-
-    fn core_machine(&self) -> Option<&CoreMachine> {
-        let machine: &dyn Any =
-            self.applier.machine().filter(|_| !self.applier.is_unavailable())?.on_shard()?;
-        machine.downcast_ref()
+        self.applier.core_machine().map(CoreMachine::core)
     }
 
     pub(crate) fn stall(&self) -> Option<&CoreStall> {

@@ -294,7 +294,8 @@ impl PartitionReplica {
             });
             let Some(mut append) = append else { continue };
             if id == PartitionId::CORE {
-                append.frees |= deletions::lies_ahead(self.core_machine(), self.replica.log(), &append);
+                append.frees |=
+                    deletions::lies_ahead(self.applier.core_machine(), self.replica.log(), &append);
             }
             let last = append.prev.index.plus(append.count);
             let records = match carried {

@@ -1,19 +1,22 @@
 //! The reads that wait at a replica: for the proof that they may be served, for an entry, or for the state machine.
 //!
 //! A waiting read has a deadline, at which it is answered in any case, and the number of reads is bounded. They cost
-//! nothing while they wait, because a committed entry finds the reads to wake by index or offset. Readers that wait for
-//! the same record are served by one read of the log and share its bytes.
+//! nothing while they wait, because a committed entry finds the reads to wake by index or offset, and a change of the
+//! consistent core finds its watches by their subject. Readers that wait for the same record
+//! are served by one read of the log and share its bytes.
 //!
 //! The queue only keeps reads and gives them back. A read that is ready goes on to the shard's read scheduler, which
 //! divides each turn among the reads of all partitions.
 
 use super::Context;
+use super::core_machine::CoreMachine;
 use crate::mailbox::origin::Origin;
 use crate::request::{RequestError, TakenOver};
 use crate::services::PendingRead;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tidelog_metadata::{WatchIndex, WatchProgress};
 use tidelog_types::memory::{ConstDefault, LazyBox};
 use tidelog_types::{Index, Monotonic, Offset};
 
@@ -47,6 +50,8 @@ pub(super) enum Condition {
     Applied,
     /// The entry is applied here. The query had no answer before it.
     Answer,
+    /// The consistent core has changed the subject of the query.
+    Change,
     /// An apply thread has answered the query.
     Query,
     /// The entry is durable here. A majority may have committed it before this disk has it.
@@ -55,7 +60,8 @@ pub(super) enum Condition {
 
 impl Condition {
     /// The conditions that only a state machine can meet.
-    pub(super) const OF_MACHINE: [Condition; 3] = [Condition::Applied, Condition::Answer, Condition::Query];
+    pub(super) const OF_MACHINE: [Condition; 4] =
+        [Condition::Applied, Condition::Answer, Condition::Change, Condition::Query];
 }
 
 /// The key of a waiting read: its condition, the index or offset that the condition concerns, and the number of its
@@ -108,6 +114,8 @@ pub(super) struct ReadQueue {
 struct ParkedReads {
     reads: BTreeMap<WaitKey, PendingRead>,
     deadlines: BTreeSet<(Monotonic, WaitKey)>,
+    /// The reads that wait for [`Condition::Change`].
+    watches: WatchIndex,
     last: u64,
     /// No query is re-evaluated before this time.
     rests_until: Monotonic,
@@ -123,6 +131,7 @@ impl ConstDefault for ParkedReads {
     const UNUSED: &ParkedReads = &ParkedReads {
         reads: BTreeMap::new(),
         deadlines: BTreeSet::new(),
+        watches: WatchIndex::EMPTY,
         last: 0,
         rests_until: Monotonic(0),
         rests: false,
@@ -194,6 +203,37 @@ impl ReadQueue {
         parked.reads.insert(place, read);
     }
 
+    /// Keeps a query that the consistent core has just left without an answer, until its subject changes. A query without a
+    /// subject waits for the entry `next`.
+    pub(super) fn park_watch(&mut self, core: &CoreMachine, next: u64, read: PendingRead) {
+        let (number, query) = (self.parked.last + 1, read.query.as_deref().unwrap_or_default());
+        if self.parked.watches.insert(core.core(), core.claims(), number, query) {
+            self.park(Condition::Change, 0, read);
+        } else {
+            self.park(Condition::Answer, next, read);
+        }
+    }
+
+    /// Removes the watches that the latest changes of the consistent core match. Each continues after the changes that it has
+    /// slept through.
+    pub(super) fn take_matching(&mut self, core: &CoreMachine) -> Vec<PendingRead> {
+        let (numbers, progress) = self.parked.watches.matches(core.core(), core.claims());
+        let mut reads = Vec::from_iter(
+            numbers.into_iter().filter_map(|number| self.remove((Condition::Change, 0, number))),
+        );
+        for query in reads.iter_mut().filter_map(|read| read.query.as_mut()) {
+            if let Some((next, _)) = progress.advance(query) {
+                *query = next.encode().into();
+            }
+        }
+        reads
+    }
+
+    /// The progress of the watches that still wait, or have just expired.
+    pub(super) fn watch_progress(&self) -> WatchProgress {
+        self.parked.watches.progress()
+    }
+
     /// Removes the first read that waits for the condition at a number up to `reached`.
     pub(super) fn pop(&mut self, condition: Condition, reached: u64) -> Option<PendingRead> {
         self.remove(*self.first(condition, reached)?.0)
@@ -212,6 +252,9 @@ impl ReadQueue {
     pub(super) fn remove(&mut self, place: WaitKey) -> Option<PendingRead> {
         let read = self.parked.reads.remove(&place)?;
         read.until.into_iter().for_each(|until| _ = self.parked.deadlines.remove(&(until, place)));
+        if let ((Condition::Change, _, number), Some(query)) = (place, &read.query) {
+            self.parked.watches.remove(number, query);
+        }
         Some(read)
     }
 
@@ -257,7 +300,7 @@ impl ReadQueue {
             self.parked.deadlines.remove(&(at, place));
             let request = match place {
                 (Condition::Round, _, round) => self.rounds.remove(&round),
-                _ => self.parked.reads.remove(&place).map(RoundWaiter::Read),
+                _ => self.remove(place).map(RoundWaiter::Read),
             };
             if let Some(RoundWaiter::Read(read)) = request {
                 return Some((place, read));
@@ -268,19 +311,18 @@ impl ReadQueue {
 
     /// Forgets the readers of parked reads that are gone. A read stays as long as one of its readers does.
     pub(super) fn forget(&mut self, gone: &impl Fn(&Origin) -> bool) {
-        let Some(ParkedReads { reads, deadlines, .. }) = self.parked.used() else { return };
-        reads.retain(|place, read| {
-            let stays = read.forget(gone);
-            if let Some(until) = read.until.filter(|_| !stays) {
-                deadlines.remove(&(until, *place));
-            }
-            stays
-        });
+        let Some(parked) = self.parked.used() else { return };
+        let abandoned =
+            parked.reads.iter_mut().filter_map(|(place, read)| (!read.forget(gone)).then_some(*place));
+        for place in Vec::from_iter(abandoned) {
+            self.remove(place);
+        }
     }
 
     /// Removes all reads that wait for an entry or for the state machine.
     pub(super) fn take_parked(&mut self) -> impl Iterator<Item = PendingRead> + use<> {
         self.parked.deadlines.retain(|(_, (condition, ..))| *condition == Condition::Round);
+        self.parked.watches = WatchIndex::EMPTY;
         std::mem::take(&mut self.parked.reads).into_values()
     }
 

@@ -296,7 +296,10 @@ impl<'a> ReadHandler<'a> {
             self.answer_late(cx, condition, number, wanted);
         } else if self.queue.make_room(cx.clock.now) {
             cx.outbox.parked(self.id);
-            self.queue.park(condition, number, wanted);
+            match (condition == Condition::Answer).then(|| self.applier.core_machine()).flatten() {
+                Some(core) => self.queue.park_watch(core, number, wanted),
+                None => self.queue.park(condition, number, wanted),
+            }
         } else {
             cx.respond_reader(wanted, Err(RequestError::busy(RETRY_AFTER)));
         }
@@ -331,6 +334,13 @@ impl<'a> ReadHandler<'a> {
             self.answer_applied(cx, wanted);
         }
         self.ask_queries(cx);
+        if self.id == PartitionId::CORE
+            && let Some(core) = self.applier.core_machine()
+        {
+            for wanted in self.queue.take_matching(core) {
+                self.answer_applied(cx, wanted);
+            }
+        }
         if self.queue.may_ask_again(cx.clock.now, marks.applied) {
             let mut queries = 0;
             while let Some(wanted) = self.queue.pop(Condition::Answer, marks.applied.0) {
@@ -379,9 +389,16 @@ impl<'a> ReadHandler<'a> {
                 let why = self.applier.trouble(self.replica);
                 late(format!("the state machine {}", why.as_deref().unwrap_or("is being opened or restored")))
             }
-            Condition::Answer => {
-                let answer = self.applier.answer_query(self.id, wanted.query.as_deref().unwrap_or_default());
-                answer.unwrap_or(Ok(Reply::Answer { answer: Bytes::new() }))
+            Condition::Answer | Condition::Change => {
+                let query = wanted.query.as_deref().unwrap_or_default();
+                let progress = (condition == Condition::Change).then(|| self.queue.watch_progress());
+                match progress.and_then(|progress| progress.advance(query)) {
+                    Some((_, answer)) => Ok(Reply::Answer { answer: answer.encode().into() }),
+                    None => self
+                        .applier
+                        .answer_query(self.id, query)
+                        .unwrap_or(Ok(Reply::Answer { answer: Bytes::new() })),
+                }
             }
             Condition::Query => late("the state machine has not answered in time".into()),
             Condition::Applied => late(format!(

@@ -265,3 +265,21 @@ fn a_client_with_all_connections_gives_way() {
         scene.cluster.ask(ClientRequest::append(P, "x").within(Duration::from_millis(200))).unwrap();
     }
 }
+
+/// Regression: each change evaluated every watch, and woke it after 1,024 versions to report its progress.
+#[test]
+fn an_idle_watch_sleeps_through_unrelated_changes_and_then_reports_its_progress() {
+    let mut cluster = Cluster::start(1, 1);
+    let watches = ["idle/", "last"].map(|prefix| watch(prefix, 1).wait_for_answer(Duration::from_secs(5)));
+    let keys = std::iter::repeat_n("busy", 1100).chain(["last"]);
+    let answers =
+        cluster.ask_all(watches.into_iter().chain(keys.map(|key| ClientRequest::command(&put(key, 0)))));
+    let seen = [0, 1].map(|at| match &answers[at] {
+        Ok(Reply::Answer { answer }) => match tidelog_metadata::Answer::decode(answer) {
+            Some(tidelog_metadata::Answer::Changes { changes, next }) => (changes.len(), next),
+            other => panic!("{other:?}"),
+        },
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(seen, [(0, 1102), (1, 1102)]);
+}
