@@ -14,7 +14,9 @@ mod authority;
 mod credentials;
 mod directory_secret;
 mod name;
+mod roots;
 mod session;
+mod uri_constraints;
 
 #[cfg(feature = "authority")]
 pub use authority::Authority;

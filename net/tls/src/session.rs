@@ -6,13 +6,13 @@
 use crate::credentials::{Files, TlsError};
 use crate::directory_secret::{self, DirectorySecret, PROOF_BYTES};
 use crate::name::CertificateName;
+use crate::roots::TrustedRoots;
 use bytes::Bytes;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     AlertDescription, CertificateError, CipherSuite, ClientConfig, ClientConnection, Connection,
     DigitallySignedStruct, DistinguishedName, Error, InvalidMessage, OtherError, RootCertStore, ServerConfig,
@@ -26,11 +26,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidelog_connection::{ByteLayer, NODE_PROTOCOL, ProvenIdentity};
 use tidelog_types::{NodeId, Principal, WallMs};
+use webpki::KeyUsage;
 
 /// The most bytes that the other end may send before it is proven. A chain of five certificates with RSA 4096 has 10 KiB.
 const HANDSHAKE_BYTES_MAX: usize = 24 << 10;
 /// The most certificates that follow its own.
 const INTERMEDIATES_MAX: usize = 4;
+
+/// The kinds of keys that ring implements.
+const SUPPORTED_KEYS: &str =
+    "use ECDSA on P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits (P-521 is not supported)";
+
+pub(crate) fn provider() -> CryptoProvider {
+    #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds without further tools")]
+    let mut provider = rustls::crypto::ring::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    // rustls would prefer this group, which costs more than all the rest of a handshake.
+    provider.kx_groups.retain(|group| group.name() != rustls::NamedGroup::secp384r1);
+    provider
+}
 
 /// The settings that follow from one state of the files.
 pub(crate) struct TlsEndpoint {
@@ -47,15 +61,7 @@ impl TlsEndpoint {
         [ca, chain, key]: &[Vec<u8>; 3],
         node: Option<NodeId>,
     ) -> Result<TlsEndpoint, TlsError> {
-        #[allow(
-            deprecated,
-            reason = "ring has no post-quantum key exchange, but builds without further tools"
-        )]
-        let mut provider = rustls::crypto::ring::default_provider();
-        provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
-        // rustls would prefer this group, which costs more than all the rest of a handshake.
-        provider.kx_groups.retain(|group| group.name() != rustls::NamedGroup::secp384r1);
-        let provider = Arc::new(provider);
+        let provider = Arc::new(provider());
         let chain = certificates(&files.certificate, chain)?;
         let own_is = |what: String| TlsError::at(&files.certificate)(format!("the certificate {what}"));
         let name = name_in(&chain[0]).map_err(own_is)?;
@@ -72,6 +78,11 @@ impl TlsEndpoint {
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|_| "it has no unencrypted private key in the PEM format");
         let key = key.map_err(TlsError::at(&files.key))?;
+        if provider.key_provider.load_private_key(key.clone_key()).is_err() {
+            return Err(TlsError::at(&files.key)(format!(
+                "the type of this key is not supported: {SUPPORTED_KEYS}"
+            )));
+        }
         let build = || {
             let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -135,8 +146,7 @@ fn name_in(certificate: &CertificateDer<'_>) -> Result<CertificateName, String> 
 #[derive(Debug)]
 struct CertificateVerifier {
     own: CertificateName,
-    roots: Arc<RootCertStore>,
-    of_clients: Arc<dyn ClientCertVerifier>,
+    roots: TrustedRoots,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -152,13 +162,10 @@ impl CertificateVerifier {
             .into_iter()
             .try_for_each(|root| roots.add(root))
             .map_err(TlsError::at(path))?;
-        let (roots, algorithms) = (Arc::new(roots), provider.signature_verification_algorithms);
-        let of_clients =
-            WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider)).build();
+        let algorithms = provider.signature_verification_algorithms;
         Ok(CertificateVerifier {
             own: own.clone(),
-            roots,
-            of_clients: of_clients.map_err(TlsError::at(path))?,
+            roots: TrustedRoots::new(roots.roots, algorithms.all),
             algorithms,
         })
     }
@@ -187,32 +194,22 @@ impl CertificateVerifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         check_length(rest)?;
-        let parsed = ParsedCertificate::try_from(own)?;
-        rustls::client::verify_server_cert_signed_by_trust_anchor(
-            &parsed,
-            &self.roots,
-            rest,
-            now,
-            self.algorithms.all,
-        )?;
+        self.roots.verify(own, rest, now, KeyUsage::server_auth()).map_err(chain_error)?;
         self.check_name(own, true)
     }
 
-    /// The start of a certificate, and the first expiry in its chain. rustls tells them only in the errors for other times.
+    /// The start of a certificate, and the first expiry in its chain. webpki tells them only in the errors for other times.
     fn validity(&self, own: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Option<Range<WallMs>> {
-        let earlier = |at: &UnixTime| match self.of_clients.verify_client_cert(own, rest, *at) {
-            Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
-                Some(not_after)
-            }
+        let verify = |at| self.roots.verify(own, rest, at, KeyUsage::client_auth());
+        let earlier = |at: &UnixTime| match verify(*at) {
+            Err(webpki::Error::CertExpired { not_after, .. }) => Some(not_after),
             _ => None,
         };
         let first =
             std::iter::successors(earlier(&UnixTime::since_unix_epoch(Duration::MAX)), earlier).last();
         let epoch = UnixTime::since_unix_epoch(Duration::ZERO);
-        let start = match self.of_clients.verify_client_cert(own, rest, epoch) {
-            Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. })) => {
-                not_before
-            }
+        let start = match verify(epoch) {
+            Err(webpki::Error::CertNotValidYet { not_before, .. }) => not_before,
             _ => epoch,
         };
         let [start, end] = [start, first?].map(|at| WallMs(at.as_secs().saturating_mul(1000)));
@@ -228,6 +225,26 @@ impl From<UnfitCertificate> for Error {
     fn from(why: UnfitCertificate) -> Error {
         CertificateError::Other(OtherError(Arc::new(why))).into()
     }
+}
+
+/// Translates the reason why a chain is not valid. The kind of the error selects the alert that the other end gets.
+fn chain_error(error: webpki::Error) -> Error {
+    use webpki::Error as E;
+    let why = match error {
+        E::CertExpired { .. } | E::InvalidCertValidity => return CertificateError::Expired.into(),
+        E::CertNotValidYet { .. } => return CertificateError::NotValidYet.into(),
+        E::UnknownIssuer => return CertificateError::UnknownIssuer.into(),
+        E::InvalidSignatureForPublicKey => return CertificateError::BadSignature.into(),
+        E::RequiredEkuNotFoundContext(_) => return CertificateError::InvalidPurpose.into(),
+        E::UnsupportedSignatureAlgorithmContext(_) | E::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => {
+            format!("has a CA whose key or signature algorithm is not supported: {SUPPORTED_KEYS}")
+        }
+        E::NameConstraintViolation => {
+            "violates a name constraint of its CA, or the CA constrains directory names, which is not supported".into()
+        }
+        other => format!("is not valid: {other}"),
+    };
+    UnfitCertificate(why).into()
 }
 
 /// Bounds the search for a path to a root, which tries every order of the certificates.
@@ -291,8 +308,8 @@ impl ClientCertVerifier for CertificateVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         check_length(rest)?;
-        let verified = self.of_clients.verify_client_cert(own, rest, now)?;
-        self.check_name(own, false).map(|()| verified)
+        self.roots.verify(own, rest, now, KeyUsage::client_auth()).map_err(chain_error)?;
+        self.check_name(own, false).map(|()| ClientCertVerified::assertion())
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -430,14 +447,14 @@ impl ByteLayer for TlsSession {
 fn fault(error: &Error) -> String {
     use CertificateError as C;
     match error {
-        Error::InvalidCertificate(C::Expired | C::ExpiredContext { .. }) => {
-            "has expired: issue a new one".into()
-        }
-        Error::InvalidCertificate(C::NotValidYet | C::NotValidYetContext { .. }) => {
-            "is not valid yet: check the clocks".into()
-        }
+        Error::InvalidCertificate(C::Expired) => "has expired: issue a new one".into(),
+        Error::InvalidCertificate(C::NotValidYet) => "is not valid yet: check the clocks".into(),
         Error::InvalidCertificate(C::UnknownIssuer | C::BadSignature) => {
             "is not signed by a CA that this end trusts: check the file of the CA".into()
+        }
+        Error::InvalidCertificate(C::InvalidPurpose) => {
+            "is not meant for this use: its extendedKeyUsage needs clientAuth, and for a node also serverAuth"
+                .into()
         }
         Error::InvalidCertificate(C::Other(OtherError(why))) if why.is::<UnfitCertificate>() => {
             why.to_string()
@@ -453,14 +470,16 @@ fn explain(error: &Error) -> String {
     let refused = |why| format!("TLS: the other end refuses this end's certificate, which {why}");
     match error {
         Error::InvalidCertificate(_) => format!("TLS: the other end's certificate {}", fault(error)),
-        Error::NoCertificatesPresented => "TLS: the other end has no certificate".into(),
+        Error::NoCertificatesPresented => {
+            "TLS: the other end has no certificate, or one with an unsupported type of key".into()
+        }
         Error::AlertReceived(A::CertificateExpired) => refused("has expired or is not valid yet"),
         Error::AlertReceived(A::UnknownCA | A::DecryptError) => {
             refused("is not signed by a CA that it trusts")
         }
-        Error::AlertReceived(A::CertificateUnknown | A::BadCertificate) => {
-            refused("has the wrong name, is for another cluster, or has too long a chain")
-        }
+        Error::AlertReceived(A::CertificateUnknown | A::BadCertificate) => refused(
+            "has the wrong name, is for another cluster, or has a chain that is too long or not supported",
+        ),
         Error::AlertReceived(A::UnsupportedCertificate) => {
             refused("is not meant for this use (extendedKeyUsage)")
         }

@@ -59,6 +59,21 @@ fn a_node_does_not_start_with_files_that_cannot_work() {
 }
 
 #[test]
+fn keys_on_p521_are_rejected_with_the_supported_types() {
+    let (pki, load) = (Pki::new(), |files| Credentials::load_node(files, NodeId(1)));
+    let files = pki.issue(&node(1), ALWAYS);
+    // PKCS #8 for the curve P-521, with the scalar 1.
+    let key = format!("MGACAQAwEAYHKoZIzj0CAQYFK4EEACMESTBHAgEBBEIA{}AAE=", "A".repeat(84));
+    let label = "PRIVATE KEY";
+    std::fs::write(&files.key, format!("-----BEGIN {label}-----\n{key}\n-----END {label}-----\n")).unwrap();
+    fails_with(load(files), "the type of this key is not supported: use ECDSA on P-256");
+    let files = pki.issue(&node(1), ALWAYS);
+    std::fs::write(&files.ca, include_str!("p521/ca.pem")).unwrap();
+    std::fs::write(&files.certificate, include_str!("p521/node.pem")).unwrap();
+    fails_with(load(files), "has a CA whose key or signature algorithm is not supported: use ECDSA on P-256");
+}
+
+#[test]
 fn frames_are_neither_readable_nor_changeable_on_the_way() {
     let pki = Pki::new();
     let [mut sender, mut receiver] =

@@ -1,0 +1,112 @@
+//! [`UriConstraints`]: the name constraints of a CA on URIs (RFC 5280, section 4.2.1.10).
+//!
+//! A CA that may sign only for one cluster has such a constraint. webpki does not implement it, and rejects every
+//! certificate with a URI below that CA. So this module takes these constraints over: it returns them, and *masks* them in the
+//! bytes that webpki gets. Whatever it cannot parse stays unmasked, so webpki still rejects it.
+
+use std::ops::Range;
+
+const SEQUENCE: u8 = 0x30;
+const EXTENSIONS: u8 = 0xa3;
+const PERMITTED: u8 = 0xa0;
+const EXCLUDED: u8 = 0xa1;
+const URI: u8 = 0x86;
+/// The tag of a `registeredID`. webpki applies such a constraint only to names of this kind, which it then rejects.
+const MASKED: u8 = 0x88;
+/// The encoded object identifier 2.5.29.30.
+const NAME_CONSTRAINTS: &[u8] = &[0x06, 3, 85, 29, 30];
+
+/// The hosts of the URIs that a CA may, and may not, sign for.
+#[derive(Debug, Default)]
+pub(crate) struct UriConstraints {
+    permitted: Vec<Vec<u8>>,
+    excluded: Vec<Vec<u8>>,
+}
+
+impl UriConstraints {
+    /// Masks the URI constraints of a certificate, and returns them with the range of its signed part.
+    pub(crate) fn take_from_certificate(der: &mut [u8]) -> Option<(UriConstraints, Range<usize>)> {
+        let certificate = elements(der, 0..der.len()).next()?;
+        let signed = certificate.children(der).next()?;
+        let extensions = signed.children(der).find(|it| it.tag == EXTENSIONS)?.children(der).next()?;
+        let extension =
+            extensions.children(der).find(|it| der[it.content.clone()].starts_with(NAME_CONSTRAINTS))?;
+        let subtrees = extension.children(der).last()?.children(der).next()?.content;
+        Some((UriConstraints::take(&mut der[subtrees]), signed.start..signed.content.end))
+    }
+
+    /// Masks the URI constraints in the content of a `NameConstraints` sequence, and returns them.
+    pub(crate) fn take(der: &mut [u8]) -> UriConstraints {
+        let (mut constraints, mut tags) = (UriConstraints::default(), Vec::new());
+        for list in elements(der, 0..der.len()) {
+            let hosts = match list.tag {
+                PERMITTED => &mut constraints.permitted,
+                EXCLUDED => &mut constraints.excluded,
+                _ => continue,
+            };
+            let names =
+                list.children(der).filter(|it| it.tag == SEQUENCE).filter_map(|it| it.children(der).next());
+            for name in names.filter(|it| it.tag == URI) {
+                hosts.push(der[name.content].to_ascii_lowercase());
+                tags.push(name.start);
+            }
+        }
+        for at in tags {
+            der[at] = MASKED;
+        }
+        constraints
+    }
+
+    /// Whether the CA may sign for this URI. A constraint names one host, or with a leading dot all hosts in a domain.
+    pub(crate) fn allow(&self, uri: &str) -> bool {
+        if self.permitted.is_empty() && self.excluded.is_empty() {
+            return true;
+        }
+        let Some(host) = host_of(uri) else { return false };
+        let matches = |constraint: &Vec<u8>| match constraint.first() {
+            None | Some(b'.') => host.ends_with(constraint),
+            Some(_) => host == *constraint,
+        };
+        (self.permitted.is_empty() || self.permitted.iter().any(matches))
+            && !self.excluded.iter().any(matches)
+    }
+}
+
+/// Returns the host of a URI in lower case, or `None` unless it is a plain name.
+fn host_of(uri: &str) -> Option<Vec<u8>> {
+    let authority = uri.split_once(':')?.1.strip_prefix("//")?.split(['/', '?', '#']).next()?;
+    let (host, port) = authority.split_once(':').unwrap_or((authority, ""));
+    let is_label = |label: &str| {
+        !label.is_empty() && label.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+    };
+    (host.split('.').all(is_label) && port.bytes().all(|it| it.is_ascii_digit()))
+        .then(|| host.to_ascii_lowercase().into())
+}
+
+/// A DER element. Its positions lie within the bytes that it was read from.
+struct Element {
+    tag: u8,
+    start: usize,
+    content: Range<usize>,
+}
+
+impl Element {
+    fn children<'a>(&self, der: &'a [u8]) -> impl Iterator<Item = Element> + use<'a> {
+        elements(der, self.content.clone())
+    }
+}
+
+/// Returns the elements in a range of `der`, up to the first malformed one.
+fn elements(der: &[u8], mut range: Range<usize>) -> impl Iterator<Item = Element> {
+    std::iter::from_fn(move || {
+        let (tag, head, length) = match *der.get(range.clone())? {
+            [tag, length @ ..=0x7f, ..] => (tag, 2, usize::from(length)),
+            [tag, 0x81, length, ..] => (tag, 3, usize::from(length)),
+            [tag, 0x82, high, low, ..] => (tag, 4, usize::from(u16::from_be_bytes([high, low]))),
+            _ => return None,
+        };
+        let (start, content) = (range.start, range.start + head..range.start + head + length);
+        range.start = content.end;
+        (content.end <= range.end).then_some(Element { tag, start, content })
+    })
+}
