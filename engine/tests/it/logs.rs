@@ -386,7 +386,10 @@ fn a_full_disk_takes_few_cursors_and_the_trim_that_frees_it() {
     let is_full = |error: Error| {
         matches!(error, Error::Refused(RequestError::Busy { reason: BusyReason::DiskFull, .. }))
     };
-    while !node.turned.run(node.log.append(large.clone())).is_err_and(is_full) {}
+    // A full WAL first reclaims the unused ends of its segments, so fill it until a pause frees no more.
+    while !node.turned.run(node.log.append(large.clone())).is_err_and(is_full) {
+        node.turned.run_for(SECOND);
+    }
     let taken = (0..200)
         .take_while(|n| !node.turned.run(node.log.set_cursor("a", Offset(n % 2))).is_err_and(is_full))
         .count();

@@ -58,18 +58,23 @@ impl Contents {
 
     /// Whether less than four fifths are live. Freeing a byte of such a file copies at most four.
     pub(crate) const fn is_loose(&self) -> bool {
-        self.live * 5 < self.capacity * 4
+        self.costs_less_than(4)
+    }
+
+    /// Whether a pass would copy less than `copies` bytes for each byte that it frees.
+    pub(crate) const fn costs_less_than(&self, copies: u64) -> bool {
+        self.live < self.garbage() * copies
     }
 
     pub(crate) const fn is_interleaved(&self) -> bool {
         matches!(self.layout, Layout::Interleaved { .. })
     }
 
-    fn is_movable(&self) -> bool {
+    pub(crate) fn is_movable(&self) -> bool {
         self.live > 0 && self.health != Health::AwaitsRepair
     }
 
-    /// Whether any trigger of a pass could concern the file. Most files of a large WAL are settled.
+    /// Whether any trigger of a pass could concern the file while the disk has room. Most files of a large WAL are settled.
     pub(crate) fn is_candidate(&self) -> bool {
         let is_settled = self.layout == Layout::Sorted && self.health == Health::Whole;
         self.is_movable() && (!is_settled || self.is_loose() || self.is_estimated)

@@ -222,6 +222,11 @@ impl SegmentTable {
         self.candidates.iter().filter_map(|base| Some((*base, self.get(*base)?.contents)))
     }
 
+    /// All files that a pass can copy, ascending. This visits the whole table.
+    pub(crate) fn movable(&self) -> impl Iterator<Item = (Lsn, Contents)> {
+        self.iter_from(Lsn(0)).map(|(base, file)| (base, file.contents)).filter(|(_, file)| file.is_movable())
+    }
+
     /// Gives the segment at `base` its summary. Its refs follow.
     pub(crate) fn set_summary(&mut self, base: Lsn, summary: Box<[SummaryPiece]>, contents: Contents) {
         self.version.files += 1;

@@ -10,6 +10,7 @@
 
 pub(crate) mod append;
 pub(crate) mod background;
+pub(crate) mod disk_pressure;
 pub(crate) mod epoch;
 pub(crate) mod hints;
 mod housekeeping;

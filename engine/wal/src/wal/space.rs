@@ -5,13 +5,13 @@
 //! - up to two for passes, which fill them to free others;
 //! - room for the checkpoints that free space, if they exceed the rest of the active segment.
 //!
-//! Until then entries go into the rest of the active segment. Space is *short* some time before that: the reserve is
-//! prepared, and passes no longer wait for young entries to be trimmed. When it is *tight*, files are reclaimed at once,
-//! and an entry rolls to another segment only if the reserve remains.
+//! Until then entries go into the rest of the active segment. [`DiskPressure`] has the levels before that. When space is
+//! *tight*, an entry rolls to another segment only if the reserve remains.
 //!
 //! The WAL does not query the file system itself. The caller does, and reports the result ([`Wal::note_space`]).
 
 use super::Wal;
+use super::disk_pressure::DiskPressure;
 use super::wal_core::WalCore;
 use crate::event::WalEvent;
 use crate::options::Options;
@@ -89,20 +89,19 @@ impl WalCore {
         self.space.full
     }
 
-    /// Whether the free space is less than a full set of prepared segments would take.
-    pub(super) fn is_tight(&self) -> bool {
-        self.space.full || self.space.no_space || self.space.is_below(self.needed_bytes())
-    }
-
-    /// Whether no further segment can be made.
-    pub(super) const fn is_exhausted(&self) -> bool {
-        self.space.full || self.space.no_space
-    }
-
-    /// Whether the garbage that the WAL tolerates under load could make the disk tight.
-    pub(super) fn is_short(&self) -> bool {
+    /// The pressure on the disk, which decides how eagerly space is reclaimed.
+    #[inline]
+    pub(super) fn disk_pressure(&self) -> DiskPressure {
+        let space = &self.space;
+        let free = space.reported.map_or(u64::MAX, |space| space.free_bytes);
         let garbage = self.options.log_bytes_target.min(self.files.bytes() / 2);
-        self.is_tight() || self.space.is_below(2 * self.needed_bytes() + garbage)
+        DiskPressure::new(free, space.full || space.no_space, self.needed_bytes(), garbage)
+    }
+
+    /// Whether the free space is less than a full set of prepared segments would take.
+    #[inline]
+    pub(super) fn is_tight(&self) -> bool {
+        self.disk_pressure().is_tight()
     }
 
     /// The bytes that a pass may take from the file system. It leaves half of them to the traffic.
@@ -120,7 +119,7 @@ impl WalCore {
         Pressure {
             live: self.files.counts().0.min(budget.unwrap_or(usize::MAX)),
             tight: self.is_tight(),
-            least: if self.is_short() { 1 + self.space.reserve() } else { 0 },
+            least: if self.disk_pressure().is_short() { 1 + self.space.reserve() } else { 0 },
         }
     }
 

@@ -7,11 +7,12 @@
 //! | a file is damaged or missing | those files |
 //! | the interleaved segments exceed the budget | the oldest half |
 //! | four segments keep under a sixteenth of their entries' bytes | those |
-//! | garbage exceeds a quarter of the live bytes, and four segments | the emptiest files |
+//! | garbage exceeds a quarter of the live bytes and four segments, or the free space | the emptiest files |
 //! | sixteen thin files of one level share a partition | those |
 
 use crate::segment::contents::{Contents, Health, Layout, Totals};
 use crate::segment::name::is_sorted;
+use crate::wal::disk_pressure::DiskPressure;
 use tidelog_types::{Lsn, PartitionId};
 
 /// Maximum live bytes of a pass, in segments. Its files, which are not quite full, then fit [`super::output::RANGES_MAX`].
@@ -26,7 +27,7 @@ const SLACK_SEGMENTS: u64 = 4;
 const MERGED: usize = 16;
 
 /// The state of the WAL and of its disk, as far as it decides the choice.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct PassConditions {
     pub(super) segment_bytes: u64,
     pub(super) budget: u64,
@@ -34,10 +35,7 @@ pub(super) struct PassConditions {
     pub(super) is_steady: bool,
     /// Whether young garbage is not waited for, because space is short or appends pause.
     pub(super) is_thorough: bool,
-    /// Whether space is so tight that only passes run that free some.
-    pub(super) is_tight: bool,
-    /// Whether no further segment can be made, so that any gain is worth a pass.
-    pub(super) is_exhausted: bool,
+    pub(super) pressure: DiskPressure,
     /// The bytes that new files may take.
     pub(super) room: u64,
     /// Whether a spare may take the place of a new file.
@@ -66,12 +64,17 @@ pub(super) struct PassPlan {
 type Candidate = (Lsn, Contents);
 
 impl PassConditions {
+    /// Whether space is so tight that only passes run that free some.
+    pub(super) fn is_tight(&self) -> bool {
+        self.pressure.is_tight()
+    }
+
     /// Chooses the next pass among the table's `candidates`, which ascend.
     pub(super) fn choose(&self, candidates: &[Candidate], totals: Totals) -> Option<PassPlan> {
         let with = |health| candidates.iter().copied().filter(move |(_, file)| file.health == health);
         let missing = with(Health::Missing).map(|(base, file)| (base, Contents { live: 0, ..file }));
         self.fit(missing, 0)
-            .or_else(|| self.fit(with(Health::Damaged).filter(|_| !self.is_tight), 0))
+            .or_else(|| self.fit(with(Health::Damaged).filter(|_| !self.is_tight()), 0))
             .or_else(|| self.over_budget(candidates, totals))
             .or_else(|| self.remainders(candidates))
             .or_else(|| self.garbage(candidates, totals))
@@ -91,7 +94,7 @@ impl PassConditions {
     }
 
     fn over_budget(&self, candidates: &[Candidate], totals: Totals) -> Option<PassPlan> {
-        if totals.unsorted <= self.budget || self.is_tight {
+        if totals.unsorted <= self.budget || self.is_tight() {
             return None;
         }
         let interleaved: Vec<_> =
@@ -113,7 +116,7 @@ impl PassConditions {
     }
 
     fn garbage(&self, candidates: &[Candidate], totals: Totals) -> Option<PassPlan> {
-        if !self.is_steady && !self.is_tight {
+        if !self.is_steady && !self.is_tight() {
             return None;
         }
         // Under load, young entries may be trimmed soon.
@@ -122,16 +125,14 @@ impl PassConditions {
         let (live, mut garbage) = spared.fold((totals.live, totals.garbage), |(live, garbage), (_, file)| {
             (live - file.live, garbage - file.garbage())
         });
-        let tolerated = match (self.is_exhausted, self.is_thorough) {
-            (true, _) => 0,
-            (_, true) => live / 4 + SLACK_SEGMENTS * self.segment_bytes,
-            _ => live / 4 + SLACK_SEGMENTS * self.segment_bytes + self.budget / 2,
-        };
+        let slack = SLACK_SEGMENTS * self.segment_bytes + if self.is_thorough { 0 } else { self.budget / 2 };
+        let tolerated = self.pressure.garbage_max(live, slack);
         if garbage <= tolerated {
             return None;
         }
-        let mut loose: Vec<_> =
-            candidates.iter().copied().filter(|(_, file)| file.is_loose() && !is_spared(file)).collect();
+        let copies = self.pressure.copies_max(live);
+        let is_loose = |(_, file): &Candidate| file.costs_less_than(copies) && !is_spared(file);
+        let mut loose: Vec<_> = candidates.iter().copied().filter(is_loose).collect();
         loose.sort_by_key(|(_, file)| (file.live << 16) / file.capacity);
         // Going on to half the limit keeps the passes large.
         let enough = loose.iter().copied().take_while(|(_, file)| {
@@ -146,7 +147,7 @@ impl PassConditions {
     fn fill_spare(&self, loose: &[Candidate]) -> Option<PassPlan> {
         let (live, taken) =
             loose.iter().fold((0, 0), |sum, (_, file)| (sum.0 + file.live, sum.1 + file.capacity));
-        let needed = (live + live / 16).next_multiple_of(self.segment_bytes);
+        let needed = (live + live / 64).next_multiple_of(self.segment_bytes);
         let sources = loose.iter().take(SOURCES_MAX).map(|&(base, _)| Source { base, stays: None }).collect();
         (self.has_spare && taken > needed).then_some(PassPlan { sources, level: 0, fills_spare: true })
     }
@@ -156,7 +157,7 @@ impl PassConditions {
             Layout::Thin { level, first, last } => Some((level, first, last, *candidate)),
             _ => None,
         });
-        let mut thin: Vec<_> = thin.filter(|_| self.is_steady && !self.is_tight).collect();
+        let mut thin: Vec<_> = thin.filter(|_| self.is_steady && !self.is_tight()).collect();
         thin.sort_by_key(|(level, first, ..)| (*level, *first));
         // The files of one level that include the first partition of the last one seen.
         let mut sharing = Vec::new();
@@ -184,13 +185,13 @@ mod tests {
         budget: 1000,
         is_steady: true,
         is_thorough: false,
-        is_tight: false,
-        is_exhausted: false,
+        pressure: DiskPressure::new(u64::MAX, false, 300, 0),
         room: u64::MAX,
         has_spare: true,
     };
     const PAUSED: PassConditions = PassConditions { is_thorough: true, ..LOADED };
-    const FULL: PassConditions = PassConditions { is_tight: true, is_exhausted: true, room: 0, ..PAUSED };
+    const FULL: PassConditions =
+        PassConditions { pressure: DiskPressure::new(0, true, 300, 0), room: 0, ..PAUSED };
 
     /// Chooses among files of 100 bytes, given by layout and live bytes.
     fn plan(situation: PassConditions, files: impl IntoIterator<Item = (Layout, u64)>) -> Option<PassPlan> {
@@ -200,7 +201,9 @@ mod tests {
         };
         let (all, mut totals): (Vec<_>, _) = ((0..).zip(files).map(file).collect(), Totals::default());
         all.iter().for_each(|(_, file)| totals.replace(Totals::default(), file.totals()));
-        situation.choose(&Vec::from_iter(all.into_iter().filter(|(_, file)| file.is_candidate())), totals)
+        let is_dense_too = situation.pressure.rewrites_dense_files(totals.live, totals.garbage);
+        let is_considered = |(_, file): &Candidate| is_dense_too || file.is_candidate();
+        situation.choose(&Vec::from_iter(all.into_iter().filter(is_considered)), totals)
     }
 
     fn sources(situation: PassConditions, files: impl IntoIterator<Item = (Layout, u64)>) -> Vec<u64> {
@@ -242,10 +245,19 @@ mod tests {
     fn a_full_disk_fills_a_spare_only_if_that_gains_a_segment() {
         assert_eq!(plan(FULL, [(INTERLEAVED, 10)]), None);
         assert_eq!(plan(FULL, [(INTERLEAVED, 70); 3]), None);
-        assert_eq!(sources(FULL, [70, 70, 90, 60, 70].map(|live| (INTERLEAVED, live))), [3, 0, 1, 4]);
+        assert_eq!(sources(FULL, [70, 70, 90, 60, 70].map(|live| (INTERLEAVED, live))), [3, 0, 1, 4, 2]);
         assert_eq!(plan(PassConditions { has_spare: false, ..FULL }, [(INTERLEAVED, 10); 2]), None);
         let fills = |room| plan(PassConditions { room, ..FULL }, [(INTERLEAVED, 10); 2]).unwrap().fills_spare;
         assert_eq!((fills(9), fills(10)), (true, false));
+    }
+
+    #[test]
+    fn evenly_spread_garbage_is_reclaimed_when_it_exceeds_the_free_space() {
+        let with_free = |free| PassConditions { pressure: DiskPressure::new(free, false, 300, 0), ..PAUSED };
+        assert_eq!(sources(with_free(1000), [(Layout::Sorted, 90); 100]), []);
+        assert_eq!(sources(with_free(900), [(Layout::Sorted, 90); 100]).len(), 33);
+        assert_eq!(sources(FULL, [(Layout::Sorted, 96); 100]).len(), 100);
+        assert_eq!(sources(FULL, [(Layout::Sorted, 97); 100]), []);
     }
 
     #[test]

@@ -151,25 +151,31 @@ impl Sorter {
 
     /// The situation while appends go on.
     fn situation(&self, core: &WalCore) -> PassConditions {
-        let segment_bytes = core.options.segment_bytes;
+        let (segment_bytes, pressure) = (core.options.segment_bytes, core.disk_pressure());
         PassConditions {
             segment_bytes,
             budget: core.options.log_bytes_target,
             is_steady: core.options.steady,
-            is_thorough: core.is_short(),
-            is_tight: core.is_tight(),
-            is_exhausted: core.is_exhausted(),
+            is_thorough: pressure.is_short(),
+            pressure,
             room: if self.schedule.lacks_room { 0 } else { core.room_for_files() },
             has_spare: core.segments.free.iter().any(|spare| spare.bytes == segment_bytes),
         }
+    }
+
+    /// Whether the pressure on the disk makes passes consider all files, and not only the table's candidates.
+    fn considers_all_files(core: &WalCore) -> bool {
+        let totals = core.files.totals();
+        core.disk_pressure().rewrites_dense_files(totals.live, totals.garbage)
     }
 
     /// The time of the next choice.
     fn choice_at(&self, core: &WalCore) -> Option<Monotonic> {
         let Schedule { seen, chosen_at, pause_at, backoff, .. } = self.schedule;
         let version = core.files.version();
+        let has_sources = core.files.candidates().next().is_some() || Self::considers_all_files(core);
         match seen {
-            _ if core.files.candidates().next().is_none() && !core.segments.has_surplus() => None,
+            _ if !has_sources && !core.segments.has_surplus() => None,
             None => Some(chosen_at.after(backoff.unwrap_or_default())),
             Some((seen, _)) if seen.files != version.files => Some(chosen_at),
             Some(seen) if seen != (version, self.situation(core)) => Some(chosen_at.after(CHOOSE_EVERY)),
@@ -184,11 +190,16 @@ impl Sorter {
         if is_paused {
             core.segments.drop_surplus();
         }
-        let (candidates, totals) = (Vec::from_iter(core.files.candidates()), core.files.totals());
+        let candidates = match Self::considers_all_files(core) {
+            true => Vec::from_iter(core.files.movable()),
+            false => Vec::from_iter(core.files.candidates()),
+        };
+        let totals = core.files.totals();
         let thorough = PassConditions { is_thorough: true, ..situation };
         let current = if is_paused { thorough } else { situation };
-        let estimated =
-            candidates.iter().find(|(_, file)| file.is_estimated && (current.is_steady || current.is_tight));
+        let estimated = candidates
+            .iter()
+            .find(|(_, file)| file.is_estimated && (current.is_steady || current.is_tight()));
         if let Some(plan) = current.choose(&candidates, totals) {
             tracing::debug!(sources = plan.sources.len(), plan.level, plan.fills_spare, "a pass begins");
             self.job = Some(Job::Pass(Box::new(Pass::new(plan))));
