@@ -1,9 +1,9 @@
 //! The margin: released entries that a replica keeps for peers whose progress it does not know.
 //!
-//! The margin has three limits: `retention.follower_bytes`, `retention.follower_age`, and the entries that a leader has
+//! The margin has three limits: `retention.follower_bytes` (less if space is short), `retention.follower_age`, and the entries that a leader has
 //! announced to be on all replicas. It is no matter of safety, because a peer can always catch up from a base.
 
-use crate::model::keep::RetentionOptions;
+use std::time::Duration;
 use tidelog_consensus::Log;
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Index, Monotonic, ReplicatedMs};
@@ -35,12 +35,12 @@ impl Margin {
         }
     }
 
-    /// Returns the first entry of the margin.
-    pub(super) fn first(&self, log: &Log, keep: &RetentionOptions, now: Monotonic) -> Index {
+    /// Returns the first entry of a margin of at most `bytes` and `age`.
+    pub(super) fn first(&self, log: &Log, bytes: u64, age: Duration, now: Monotonic) -> Index {
         let newest = log.newest_timestamp();
         let quiet = self.newest.filter(|(seen, _)| *seen == newest).map(|(_, at)| now.since(at));
         let quiet_ms = u64::try_from(quiet.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
-        let young = log.first_younger_at(ReplicatedMs(newest.0.saturating_add(quiet_ms)), keep.follower_age);
-        log.first_within_bytes(keep.follower_bytes).max(young).max(self.replicated.next())
+        let young = log.first_younger_at(ReplicatedMs(newest.0.saturating_add(quiet_ms)), age);
+        log.first_within_bytes(bytes).max(young).max(self.replicated.next())
     }
 }

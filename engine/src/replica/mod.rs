@@ -767,6 +767,7 @@ impl PartitionReplica {
         let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
         let view = RetentionView { replica, applier, repairer, copies };
         retainer.observe_space(view.replica, now, cx.wal.is_short_of_space(), cx.wal.is_full());
+        retainer.limit_lag(cx.wal.lag_bytes_max());
         retainer.forget_fetchers(view, now);
         if may_write
             && retainer.begin_check(view, now)

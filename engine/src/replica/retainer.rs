@@ -9,9 +9,9 @@
 //! replica that never returns cannot fill the disk; it needs a snapshot then. Readers see the log start at
 //! once, even if entries below it are still held.
 //!
-//! When the disk has little space, entries held for other replicas are released. A follower does not know how far a
-//! peer is behind, so it releases its [`Margin`] as soon as space is short. Entries that a peer is known to need are released on
-//! a full disk, once the peer has confirmed nothing for [`PATIENCE`].
+//! When space is short, the WAL lowers that bound to a share of the free space, so the entries are released before the
+//! disk is full. A follower does not know how far a peer is behind, so it releases all of its [`Margin`] on a tight disk.
+//! A peer that keeps confirming entries may always lag by one batch, until the disk has been full for [`PATIENCE`].
 //!
 //! The log is also retained for a peer that has asked for a snapshot: while the snapshot is taken, while it is sent, and
 //! until the peer has nearly caught up. This takes long for a large state, so the limit is a higher one.
@@ -26,9 +26,11 @@ use super::repairer::Repairer;
 use crate::model::keep::{CORE_LOG_BYTES, HeldBy, RetentionOptions};
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{DamagedRange, GAIN, Replica};
+use tidelog_types::limits::BATCH_BYTES_MAX;
 use tidelog_types::memory::LazyBox;
 use tidelog_types::{Control, EntryMeta, Index, Monotonic, NodeId, Position, Suspended};
 
@@ -44,6 +46,9 @@ const RAISE_EVERY: Duration = Duration::from_secs(1);
 
 /// Longest time for which a log on a full disk waits for a replica that is behind and does not move.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// A peer counts as active for this long after it has confirmed an entry.
+const ACTIVE_FOR: Duration = Duration::from_secs(2);
 
 /// The interval between two checks while there are removable entries.
 const UPKEEP_EVERY: Duration = Duration::from_millis(100);
@@ -178,6 +183,18 @@ impl Retainer {
         (shortage.short, shortage.full) = (short, full);
     }
 
+    /// Records the bytes that the disk can spare for replicas that lag, or `None` if it sets no limit.
+    pub(super) fn limit_lag(&mut self, bytes: Option<u64>) {
+        self.shortage.lag_kib =
+            bytes.map(|bytes| NonZeroU32::MIN.saturating_add(u32::try_from(bytes >> 10).unwrap_or(u32::MAX)));
+    }
+
+    /// The bytes that are kept for a peer. One that `is_active` is not sent a snapshot merely because a batch is in flight.
+    fn lag_bytes_max(&self, is_active: bool) -> u64 {
+        let spared = self.shortage.lag_kib.map_or(u64::MAX, |kib| u64::from(kib.get()) << 10);
+        spared.max(if is_active { BATCH_BYTES_MAX as u64 } else { 0 }).min(self.keep.follower_bytes)
+    }
+
     /// Records a leader's announcement that all replicas have the entries up to `index`.
     pub(super) fn note_replicated(&mut self, index: Index) {
         self.margin.note_replicated(index);
@@ -285,25 +302,26 @@ impl Retainer {
                 }
             }
         }
-        let unknown = || self.margin.first(view.replica.log(), keep, now);
+        let unknown = |bytes| self.margin.first(view.replica.log(), bytes, keep.follower_age, now);
         if !view.replica.is_leader() {
             if !shortage.short {
-                hold(unknown(), HeldBy::Followers);
+                hold(unknown(self.lag_bytes_max(false)), HeldBy::Followers);
             }
             return;
         }
         for peer in view.replica.followers().filter(|peer| !peer.needs_snapshot) {
             let next = peer.matched.next();
+            let bytes_max = self.lag_bytes_max(now.since(peer.moved) < ACTIVE_FOR);
             if peer.stuck && next < view.replica.status().log_start {
                 // A peer with a full disk cannot take the entries up to the log start. A base makes room there.
                 hold(view.replica.status().log_start, HeldBy::Follower(peer.node));
             } else if peer.matched == Index::ZERO {
                 // The peer has confirmed nothing yet.
                 if !shortage.short || now.since(peer.moved) < PATIENCE {
-                    hold(unknown(), HeldBy::Follower(peer.node));
+                    hold(unknown(bytes_max), HeldBy::Follower(peer.node));
                 }
             } else if now.since(peer.moved) <= keep.follower_age
-                && view.replica.log().bytes_from(next) <= keep.follower_bytes
+                && view.replica.log().bytes_from(next) <= bytes_max
                 && !shortage.has_waited_out(peer.moved, now)
             {
                 hold(next, HeldBy::Follower(peer.node));
@@ -554,6 +572,8 @@ struct SpaceShortage {
     /// There is less space than the next segments take.
     short: bool,
     full: bool,
+    /// The KiB that the disk can spare for replicas that lag, rounded up, if it sets a limit.
+    lag_kib: Option<NonZeroU32>,
     /// The time since which a full WAL has been so, and no follower has confirmed anything new.
     full_since: Monotonic,
     /// Sum of the indexes that followers had confirmed.

@@ -65,6 +65,10 @@ impl PartitionIndexes {
         }
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.ids.len()
+    }
+
     /// Iterates over all partitions in ascending order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (PartitionId, &PartitionLog)> {
         self.iter_from(PartitionId(0))

@@ -225,6 +225,12 @@ impl Wal {
         self.core.is_tight()
     }
 
+    /// The bytes of trimmed entries that each partition may keep for replicas that lag, or `None` if the disk has so much
+    /// room that it sets no limit.
+    pub fn lag_bytes_max(&self) -> Option<u64> {
+        self.core.disk_pressure().lag_bytes_max(self.core.partitions.count())
+    }
+
     pub(super) fn update_fullness(&mut self) {
         self.core.update_fullness(self.checkpoints.bytes());
     }
