@@ -106,7 +106,10 @@ impl LogCore {
             }
         }
         match committer.between_commits() {
-            Some(state) => wal.flush_saving(outbox, &mut |partition, out| state.save(partition, out)),
+            Some(state) => {
+                wal.note_state_bytes(state.table.metadata_bytes() as u64);
+                wal.flush_saving(outbox, &mut |partition, out| state.save(partition, out));
+            }
             None => wal.flush(outbox),
         }
         // Readers have seen the write, so it cannot be taken back. It would block the purges behind it for ever.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use tidelog_types::limits::{PAGE_BYTES, SEGMENT_BYTES_MAX};
 
 /// Maximum bytes of all keys and values, which are kept in memory. A key counts 64 bytes more, and a group 256.
+/// Every checkpoint holds all of them, so the disk needs room for five times their bytes beside the entries.
 pub const METADATA_BYTES_MAX: usize = 64 << 20;
 /// Maximum reads that wait for the disk.
 pub const READS_MAX: usize = 1 << 14;

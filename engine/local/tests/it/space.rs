@@ -47,6 +47,38 @@ fn a_purge_frees_a_full_disk() {
     rig.check();
 }
 
+/// The reserve for checkpoints once left no segment for entries, or was sized by a checkpoint from before the keys.
+#[test]
+fn purges_free_a_full_disk_whose_keys_exceed_a_segment() {
+    for (keys, segments) in [(6, 12), (24, 40)] {
+        let mut rig = Rig::new(1);
+        rig.world.set_capacity(NODE, Some(segments * SEGMENT_BYTES + SEGMENT_BYTES / 2));
+        rig.open().unwrap();
+        for group in 0..keys {
+            rig.write([(group, Step::Put("a", vec![7; 62_500].into()))]).unwrap();
+            rig.settle();
+        }
+        for round in 0..4 {
+            let mut taken = 0;
+            // Checkpoints may make room for more after the first rejection.
+            for _ in 0..2 {
+                while rig.append(0, &[8000]).is_ok() {
+                    rig.rest(Duration::from_millis(20));
+                    taken += 8000;
+                }
+                rig.rest(Duration::from_secs(2));
+            }
+            assert!(taken >= SEGMENT_BYTES / 2, "{keys} keys, round {round}: {taken} bytes");
+            if round % 2 == 1 {
+                rig.recover("on a full disk");
+            }
+            rig.write([(0, Step::Purge(rig.model()[&0].bounds().end))]).unwrap();
+            rig.rest(Duration::from_secs(3));
+        }
+        rig.check();
+    }
+}
+
 #[test]
 fn a_full_disk_refuses_entries() {
     let mut rig = Rig::opened(1);

@@ -11,6 +11,7 @@
 //! The WAL does not query the file system itself. The caller does, and reports the result ([`Wal::note_space`]).
 
 use super::Wal;
+use super::background::checkpoint::bytes_on_disk;
 use super::disk_pressure::DiskPressure;
 use super::wal_core::WalCore;
 use crate::event::WalEvent;
@@ -24,8 +25,8 @@ const OWN_PART: u64 = 4;
 /// Maximum segments that are reserved for passes. A smaller WAL has one for every `SEGMENTS_PER_PASS_SPARE` of its own.
 const PASS_SPARES_MAX: u64 = 2;
 const SEGMENTS_PER_PASS_SPARE: u64 = 4;
-/// The number of checkpoints for which room is reserved: the two that free space, and one that is under way.
-const CHECKPOINTS_RESERVED: u64 = 3;
+/// The number of checkpoints that it takes to free a file. The WAL keeps as many, and reserves room for as many more.
+const CHECKPOINTS_RESERVED: u64 = 2;
 
 impl Options {
     /// The minimum disk space for the WAL to accept entries: the active segment, the next one, and the reserved ones.
@@ -47,6 +48,10 @@ pub(super) struct SpaceLevel {
     doubted_until: Monotonic,
     /// The segments that are reserved beyond [`RESERVED_SEGMENTS`].
     further_reserve: usize,
+    /// The segments of that reserve which are for checkpoints.
+    for_checkpoints: u64,
+    /// The bytes that the caller expects to save in the next checkpoint.
+    state_bytes: u64,
 }
 
 impl SpaceLevel {
@@ -95,7 +100,8 @@ impl WalCore {
         let space = &self.space;
         let free = space.reported.map_or(u64::MAX, |space| space.free_bytes);
         let garbage = self.options.log_bytes_target.min(self.files.bytes() / 2);
-        DiskPressure::new(free, space.full || space.no_space, self.needed_bytes(), garbage)
+        let growth = garbage + space.for_checkpoints * self.options.segment_bytes;
+        DiskPressure::new(free, space.full || space.no_space, self.needed_bytes(), growth)
     }
 
     /// Whether the free space is less than a full set of prepared segments would take.
@@ -134,9 +140,18 @@ impl WalCore {
     /// `checkpoint_bytes` is the length of a checkpoint.
     pub(super) fn update_fullness(&mut self, checkpoint_bytes: u64) {
         let segment = self.options.segment_bytes;
-        let for_passes = PASS_SPARES_MAX.min(self.files.bytes() / segment / SEGMENTS_PER_PASS_SPARE);
-        self.space.further_reserve =
-            (for_passes + CHECKPOINTS_RESERVED * checkpoint_bytes / segment) as usize; // a few
+        let checkpoint_bytes = bytes_on_disk(self, checkpoint_bytes.max(self.space.state_bytes));
+        // The segments of the checkpoints that are kept need no reserve, or a WAL without entries could stay full.
+        let kept = (CHECKPOINTS_RESERVED * checkpoint_bytes + segment / 2) / segment;
+        let with_entries = (self.files.bytes() / segment).saturating_sub(kept);
+        let for_passes = PASS_SPARES_MAX.min(with_entries / SEGMENTS_PER_PASS_SPARE);
+        // A WAL that can afford it also has room for a checkpoint that a restart interrupts.
+        let interrupted = u64::from(with_entries * segment >= SEGMENTS_PER_PASS_SPARE * checkpoint_bytes);
+        // Checkpoints that free space may also use the segments for control records, except for half of one.
+        let for_checkpoints =
+            ((CHECKPOINTS_RESERVED + interrupted) * checkpoint_bytes).saturating_sub(segment / 2) / segment;
+        self.space.for_checkpoints = for_checkpoints;
+        self.space.further_reserve = (for_passes + for_checkpoints) as usize; // a few
         if self.segments.ready() > self.space.reserve() {
             self.space.no_space = false;
         }
@@ -151,10 +166,12 @@ impl WalCore {
     /// Whether entries are taken although no further segment can be created.
     fn accepts_without_spare(&self, checkpoint_bytes: u64) -> bool {
         // The rest of the active segment must hold a batch of any size, and then the work that frees space: two
-        // checkpoints, and trims.
+        // checkpoints, as far as the reserve has no room for them, and trims.
         let left = self.active.header.end().0 - self.growing.lsn.0;
         let batch = self.options.batch_bytes_max as u64;
-        let own = (2 * checkpoint_bytes).max(self.options.segment_bytes / OWN_PART).max(2 * batch);
+        let reserved = self.space.for_checkpoints * self.options.segment_bytes;
+        let checkpoints = (CHECKPOINTS_RESERVED * checkpoint_bytes).saturating_sub(reserved);
+        let own = checkpoints.max(self.options.segment_bytes / OWN_PART).max(2 * batch);
         left >= batch + own && self.segments.ready() >= self.space.reserve()
     }
 
@@ -176,6 +193,16 @@ impl Wal {
     pub fn note_space(&mut self, space: Space) {
         self.core.space.reported = Some(space);
         self.core.idle_limits.end();
+    }
+
+    /// Records the bytes that the caller expects to save in the next checkpoint. A caller whose state can grow by segments
+    /// between two checkpoints must report it, because the WAL otherwise sizes its reserve by the last checkpoint.
+    pub fn note_state_bytes(&mut self, bytes: u64) {
+        // Small changes are ignored, so that they do not cost a round of housekeeping.
+        if bytes.abs_diff(self.core.space.state_bytes) >= self.core.options.segment_bytes / 16 {
+            self.core.space.state_bytes = bytes;
+            self.core.idle_limits.end();
+        }
     }
 
     /// Refuses entries before `until`, because a batch found no space before this opening. Otherwise the WAL would fail
@@ -232,7 +259,11 @@ impl Wal {
     }
 
     pub(super) fn update_fullness(&mut self) {
+        let was_full = self.core.is_full();
         self.core.update_fullness(self.checkpoints.bytes());
+        if self.core.is_full() && !was_full {
+            self.checkpoints.spare_reserve(&mut self.core);
+        }
     }
 
     /// Notes that a spare could not be made.

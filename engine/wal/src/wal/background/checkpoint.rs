@@ -10,7 +10,7 @@
 
 use crate::batch::frozen::BatchLink;
 use crate::batch::layout::{RecordClass, RecordShape};
-use crate::format::{CheckpointEnd, ChunkPlace, Span};
+use crate::format::{BATCHES_START, CheckpointEnd, ChunkPlace, Span};
 use crate::options::CHECKPOINT_SHARE;
 use crate::segment::allocator::Segment;
 use crate::segment::contents::Health;
@@ -34,6 +34,18 @@ const RELEASE_PART: u64 = CHECKPOINT_SHARE;
 const RELEASE_EVERY: Duration = Duration::from_secs(1);
 /// The number of partitions prefetched ahead of the one being saved, so that their cache misses overlap.
 const AHEAD: usize = 16;
+
+/// The bytes of a full chunk.
+fn chunk_bytes(core: &WalCore) -> usize {
+    CHUNK_BYTES_MAX.min(core.message_bytes_max().saturating_sub(HEADER_BYTES))
+}
+
+/// The space that a checkpoint of `bytes` takes in segments. Each chunk has a batch of its own, and none spans two segments.
+pub(crate) fn bytes_on_disk(core: &WalCore, bytes: u64) -> u64 {
+    let (chunk, segment) = (chunk_bytes(core) as u64, core.options.segment_bytes);
+    let chunks = (segment - BATCHES_START) / (chunk.next_multiple_of(PAGE) + PAGE);
+    bytes.saturating_mul(segment) / (chunks * chunk)
+}
 
 /// The last record of a checkpoint.
 #[derive(Debug)]
@@ -86,6 +98,8 @@ pub(crate) struct Checkpoints {
     named_by: ((Lsn, Lsn), u64),
     /// Whether a damaged checkpoint was dropped since the last one was begun. An idle WAL would name it for ever.
     gave_up: bool,
+    /// Whether the last checkpoint was begun to free space on a tight disk.
+    is_freeing: bool,
 }
 
 impl Checkpoints {
@@ -241,6 +255,7 @@ impl Checkpoints {
     /// Begins a checkpoint by capturing the state.
     pub(crate) fn begin(&mut self, core: &mut WalCore, save: &mut dyn FnMut(PartitionId, &mut Vec<u8>)) {
         assert!(core.growing.is_empty(), "a checkpoint is of a position between two batches");
+        self.is_freeing = self.frees_space(core);
         let at = core.growing.lsn;
         let ids: Vec<_> = core.partitions.ids().collect();
         let size = self.newest.map_or(4096, |k| k.bytes as usize);
@@ -304,7 +319,7 @@ impl Checkpoints {
         if saving.end.is_some() {
             return false;
         }
-        let chunk_max = CHUNK_BYTES_MAX.min(core.message_bytes_max().saturating_sub(HEADER_BYTES));
+        let chunk_max = chunk_bytes(core);
         let left = saving.content.get(saving.put..).unwrap_or_default();
         let (kind, number, mut payload) = if left.is_empty() {
             let end = CheckpointEnd {
@@ -430,6 +445,15 @@ impl Checkpoints {
         core.stats.checkpoint_bytes = kept.bytes;
         tracing::debug!(at = kept.at.0, bytes = kept.bytes, "checkpoint");
         true
+    }
+
+    /// Abandons a large checkpoint that is under way when the disk becomes full, unless it frees space. It began too early
+    /// for the files that trims will release, so it would use up the reserve of the two checkpoints that free them.
+    pub(crate) fn spare_reserve(&mut self, core: &mut WalCore) {
+        let left = self.saving.as_ref().map_or(0, |saving| saving.content.len() - saving.put);
+        if !self.is_freeing && left as u64 > core.options.segment_bytes / 2 {
+            self.give_up(core, "the disk is full");
+        }
     }
 
     fn give_up(&mut self, core: &mut WalCore, why: &'static str) {
