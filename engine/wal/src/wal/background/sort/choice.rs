@@ -40,6 +40,8 @@ pub(super) struct PassConditions {
     pub(super) room: u64,
     /// Whether a spare may take the place of a new file.
     pub(super) has_spare: bool,
+    /// Whether there are spares that a pause of the appends removes. They appear some time after their files were reclaimed.
+    pub(super) has_surplus: bool,
 }
 
 /// A file that a pass reads.
@@ -188,6 +190,7 @@ mod tests {
         pressure: DiskPressure::new(u64::MAX, false, 300, 0),
         room: u64::MAX,
         has_spare: true,
+        has_surplus: false,
     };
     const PAUSED: PassConditions = PassConditions { is_thorough: true, ..LOADED };
     const FULL: PassConditions =

@@ -160,6 +160,7 @@ impl Sorter {
             pressure,
             room: if self.schedule.lacks_room { 0 } else { core.room_for_files() },
             has_spare: core.segments.free.iter().any(|spare| spare.bytes == segment_bytes),
+            has_surplus: core.segments.has_surplus(),
         }
     }
 
