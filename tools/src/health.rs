@@ -79,6 +79,9 @@ fn advice(kind: &str) -> &'static str {
         "disk_slow" => "Check the disk. `tidelog node drain` takes the load off the node.",
         "clock_skew" => "Correct the clock. If it is right, run `tidelog cluster accept-time`.",
         "damage" => "Check the disk, and replace it if the findings go on.",
+        "file_inaccessible" => {
+            "Fix the file's owner, permissions or attributes, and do not delete it. No restart is needed."
+        }
         "peer_unreachable" | "peer_slow" => "Check the network between the nodes, in both directions.",
         "cursor_behind" => "Start its reader, or run `tidelog cursor delete`.",
         "backup_old" => "Check the job that runs `tidelog backup create`.",

@@ -261,6 +261,8 @@ pub enum SymptomKind {
     ClockSkew,
     /// Damage was found recently, or is not repaired.
     Damage,
+    /// A file of the WAL cannot be opened, read or deleted.
+    FileInaccessible,
     /// A peer does not answer.
     PeerUnreachable,
     /// A peer answers late, or only at times.
@@ -296,6 +298,7 @@ impl SymptomKind {
         (SymptomKind::DiskSlow, "disk_slow"),
         (SymptomKind::ClockSkew, "clock_skew"),
         (SymptomKind::Damage, "damage"),
+        (SymptomKind::FileInaccessible, "file_inaccessible"),
         (SymptomKind::PeerUnreachable, "peer_unreachable"),
         (SymptomKind::PeerSlow, "peer_slow"),
         (SymptomKind::MoveStuck, "move_stuck"),

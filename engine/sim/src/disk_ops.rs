@@ -2,7 +2,7 @@
 
 use crate::disk::DiskError;
 use crate::fault::{self, DiskFault};
-use crate::file::{SyncLoss, total};
+use crate::file::{FileAccess, SyncLoss, total};
 use crate::node::{DiskOp, DiskWork, InFlight, Node, OpenFile, failed};
 use crate::page::SECTOR_BYTES;
 use crate::random::Random;
@@ -153,6 +153,9 @@ impl WorldState {
         }
         let WorldState { nodes, random, counts, .. } = self;
         let node = nodes.get_mut(&id).ok_or(DEVICE)?;
+        if is_denied(node, &work) {
+            return Err(DiskError::new(IoErrorKind::Denied, "permission denied"));
+        }
         match work {
             DiskWork::Write { inode, offset, data, durable } => {
                 self.write_effect(id, fault, inode, offset, &data, durable)
@@ -290,6 +293,21 @@ impl WorldState {
             node.disk.write(inode, offset, data, false, |_| 0xFF);
         }
         Ok(Output::Done)
+    }
+}
+
+/// Whether the [`FileAccess`] of a file forbids the operation.
+fn is_denied(node: &Node, work: &DiskWork) -> bool {
+    let has = |path: &std::path::Path, access| {
+        node.disk.lookup(path).is_ok_and(|inode| node.disk.file(inode).is_some_and(|it| it.access == access))
+    };
+    match work {
+        DiskWork::Open { path, mode } => {
+            has(path, FileAccess::NoOpen) || *mode != OpenMode::Read && has(path, FileAccess::Immutable)
+        }
+        DiskWork::Rename { from, to } => has(from, FileAccess::Immutable) || has(to, FileAccess::Immutable),
+        DiskWork::Remove { path } => has(path, FileAccess::Immutable),
+        _ => false,
     }
 }
 

@@ -65,6 +65,19 @@ pub(crate) struct File {
     growth: Vec<(u64, u64)>,
     /// Pages that cannot be read.
     unreadable: BTreeSet<u64>,
+    pub(crate) access: FileAccess,
+}
+
+/// The operations that the file system permits on a file. A file that is already open stays usable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum FileAccess {
+    /// All of them.
+    #[default]
+    Full,
+    /// It cannot be opened, like a file of another user. It can be renamed and deleted.
+    NoOpen,
+    /// It cannot be opened for writing, renamed, replaced or deleted, as after `chattr +i`.
+    Immutable,
 }
 
 /// Calls `f` with every page of `data`: its number, its bytes.

@@ -64,6 +64,7 @@ mod world;
 
 pub use config::WorldConfig;
 pub use fault::{DiskFault, DiskFaults, FAULT_NAMES, FaultPlan, Nemesis, NetFaults};
+pub use file::FileAccess;
 pub use node::{CrashPoint, WriteShape};
 pub use page::{SECTOR_BYTES, UNCERTAIN};
 pub use random::{Random, Rate};

@@ -510,6 +510,11 @@ impl World {
         self.damage(id, path.as_ref(), |file| file.make_unreadable(offset, len))
     }
 
+    /// Sets the operations that are permitted on a file. Returns false if the file does not exist.
+    pub fn set_access(&self, id: u64, path: impl AsRef<Path>, access: crate::FileAccess) -> bool {
+        self.damage(id, path.as_ref(), |file| file.access = access)
+    }
+
     /// Durably removes a file of a machine that is down. Returns false if the file does not exist.
     /// A process that has the file open can still use it.
     pub fn remove(&self, id: u64, path: impl AsRef<Path>) -> bool {

@@ -154,4 +154,4 @@ pub use recovery::open::RecoveryReport;
 pub use scan::salvage::LostEntries;
 pub use segment::allocator::RESERVED_SEGMENTS;
 pub use state::replay::Replay;
-pub use wal::{ScrubStats, SlowBatchStats, SlowCause, Wal};
+pub use wal::{BadFile, ScrubStats, SlowBatchStats, SlowCause, Wal};

@@ -162,6 +162,7 @@ impl Monitor {
             (SymptomKind::DiskSlow, self.slow_writes(&report, runs)),
             (SymptomKind::ClockSkew, wrong_clock(&report, scene.steady)),
             (SymptomKind::Damage, self.damage(&report, scene.now)),
+            (SymptomKind::FileInaccessible, scene.open.and_then(inaccessible_files)),
             (SymptomKind::MoveStuck, self.stuck_move(scene)),
             (
                 SymptomKind::PartitionStuck,
@@ -348,6 +349,15 @@ impl Monitor {
         let (log, number) = (&origin.log, origin.number);
         Some(format!("the cursor {name} holds {} of partition {number} of the log {log}", about(bytes)))
     }
+}
+
+fn inaccessible_files(open: &OpenWal) -> Option<String> {
+    let mut files = open.wal.bad_files();
+    let error = &files.next()?.error;
+    Some(match files.len() {
+        0 => format!("a file of the WAL is inaccessible: {error}"),
+        more => format!("{} files of the WAL are inaccessible; the first: {error}", more + 1),
+    })
 }
 
 fn wrong_clock(report: &ShardReport, steady: &SteadyClock) -> Option<String> {

@@ -12,7 +12,7 @@ use crate::scan::scanner::{SegmentSource, records_of};
 use crate::segment::allocator::{JobOutcome, RESERVED_SEGMENTS, SegmentAllocator, Spare};
 use crate::segment::name;
 use crate::state::log_state::{ReplayedState, is_local};
-use crate::wal::Wal;
+use crate::wal::{BadFile, Wal};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_io::{IoError, OpenMode, Output};
@@ -97,7 +97,10 @@ impl WalOpener<'_, '_> {
         for &number in spares {
             spare_number = spare_number.max(number + 1);
             let path = self.options.dir.join(name::spare(number));
-            let (file, bytes) = disk.open(&path, OpenMode::ReadWrite)?;
+            let Ok((file, bytes)) = disk.open(&path, OpenMode::ReadWrite) else {
+                self.discard(disk, &path);
+                continue;
+            };
             is_young &= bytes <= small;
             let fits = bytes == full || self.options.starts_small && bytes == small;
             if fits && free.len() <= self.options.spares.max(RESERVED_SEGMENTS) {
@@ -107,7 +110,7 @@ impl WalOpener<'_, '_> {
                 free.push_back(Spare { file, path, bytes, recycled });
             } else {
                 disk.close(file)?;
-                self.remove(disk, &path)?;
+                self.discard(disk, &path);
             }
         }
         let (pool, clock) = (disk.buffers(), disk.clock());
@@ -144,6 +147,9 @@ impl WalOpener<'_, '_> {
             match segments.done(result, now) {
                 JobOutcome::On => {}
                 JobOutcome::NoSpace(error) => full = Some(error),
+                JobOutcome::Undeletable(path, error) => {
+                    self.report.bad_files.push(BadFile::undeletable(path, error))
+                }
                 JobOutcome::Failed(error) => return Err(OpenError::Io(error.error)),
             }
         }

@@ -17,6 +17,7 @@ use crate::segment::contents::Health;
 use crate::segment::name::{self, is_sorted};
 use crate::segment::owner::Owner;
 use crate::segment::table::{SegmentFile, SegmentTable};
+use crate::wal::BadFile;
 use std::path::PathBuf;
 use tidelog_io::OpenMode;
 use tidelog_types::Lsn;
@@ -51,7 +52,9 @@ impl WalOpener<'_, '_> {
                     files.note_foreign(base);
                     (0, BatchDefect::Foreign)
                 }
-                (true, 1..) if !is_sorted(base) => (length_of(disk, &file)?, BatchDefect::Short { expected }),
+                (true, 1..) if !is_sorted(base) => {
+                    (self.length_of(disk, base)?.unwrap_or(expected), BatchDefect::Short { expected })
+                }
                 (true, _) => continue,
             };
             if bytes >= expected {
@@ -79,7 +82,7 @@ impl WalOpener<'_, '_> {
 
     /// Whether the file at `base` cannot be trusted to be the one that the checkpoint lists.
     fn is_foreign(
-        &self,
+        &mut self,
         disk: &mut BlockingDisk<'_>,
         base: Lsn,
         files: &SegmentTable,
@@ -88,7 +91,8 @@ impl WalOpener<'_, '_> {
         let (owner, path) = (Owner::of(self.options), self.options.dir.join(name::file(base)));
         if is_sorted(base) {
             // Without tags only the summary names the owner, and an interrupted copy of another WAL's file has none.
-            return Ok(!owner.tags_entries() && length_of(disk, &path)? < known.written.0 - base.0);
+            return Ok(!owner.tags_entries()
+                && self.length_of(disk, base)?.is_some_and(|bytes| bytes < known.written.0 - base.0));
         }
         match read_header_of(disk, &NamedSegment { base, path }) {
             Ok((header, _)) => Ok(owner.mismatch(&header).is_some()
@@ -102,7 +106,7 @@ impl WalOpener<'_, '_> {
     /// Adds the unlisted sorted files to the table, unused, until both checkpoints lie behind `end`. Returns the unlisted
     /// summaries.
     pub(super) fn adopt_unlisted(
-        &self,
+        &mut self,
         disk: &mut BlockingDisk<'_>,
         directory: &WalDirectory,
         end: Lsn,
@@ -113,7 +117,7 @@ impl WalOpener<'_, '_> {
             if files.get(base).is_some() {
                 continue;
             }
-            let bytes = length_of(disk, &self.options.dir.join(name::file(base)))?;
+            let bytes = self.length_of(disk, base)?.unwrap_or(self.options.segment_bytes);
             let file_end = base.plus(bytes.max(1).next_multiple_of(PAGE_BYTES as u64));
             files.use_sorted_until(file_end);
             if is_complete {
@@ -130,10 +134,19 @@ impl WalOpener<'_, '_> {
         let unlisted = directory.summaries.iter().filter(|base| !is_listed(base));
         Ok(unlisted.map(|base| self.options.dir.join(name::file(name::summary_of(*base)))).collect())
     }
-}
 
-fn length_of(disk: &mut BlockingDisk<'_>, path: &std::path::Path) -> Result<u64, OpenError> {
-    let (file, bytes) = disk.open(path, OpenMode::Read)?;
-    disk.close(file)?;
-    Ok(bytes)
+    /// The length of the file at `base`. Returns `None` if it cannot be opened, which concerns only its own entries.
+    fn length_of(&mut self, disk: &mut BlockingDisk<'_>, base: Lsn) -> Result<Option<u64>, OpenError> {
+        let path = self.options.dir.join(name::file(base));
+        match disk.open(&path, OpenMode::Read) {
+            Ok((file, bytes)) => {
+                disk.close(file)?;
+                Ok(Some(bytes))
+            }
+            Err(error) => {
+                self.report.bad_files.push(BadFile::unreadable(path, base, error));
+                Ok(None)
+            }
+        }
+    }
 }

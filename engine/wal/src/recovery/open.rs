@@ -38,7 +38,7 @@ use crate::segment::owner::Owner;
 use crate::segment::table::SegmentFile;
 use crate::state::log_state::{InvalidBatch, ReplayedState};
 use crate::state::replay::Replay;
-use crate::wal::Wal;
+use crate::wal::{BadFile, Wal};
 use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -76,6 +76,8 @@ pub struct RecoveryReport {
     pub adopted: u64,
     /// Leftover files of earlier epochs that were removed.
     pub removed: usize,
+    /// Files that could not be opened or deleted, and that the opening did not need.
+    pub bad_files: Vec<BadFile>,
     /// The disk was too full for all spares.
     pub no_space: bool,
     /// The position of the checkpoint that the opening began with. Nothing before it was read.
@@ -224,15 +226,16 @@ impl WalOpener<'_, '_> {
         }
         // From here on files change. Leftovers are removed first, because they may be what fills the disk.
         let summaries = self.adopt_unlisted(disk, &directory, judged.end, &mut judged.state.files)?;
-        for path in directory.unfinished.iter().chain(&summaries) {
+        for path in &directory.unfinished {
             self.remove(disk, path)?;
         }
+        summaries.iter().chain(&unknown).for_each(|path| self.discard(disk, path));
         // Keep for now the tails that the newest epoch has truncated from older ones. That epoch may be readable but
         // not durable, if its opening failed or crashed before the device confirmed it. The old tail is then the only
         // copy.
         let left_over = || chain.left_over.iter().filter_map(|&at| sources.get(at));
         let (cut, begun): (Vec<_>, Vec<_>) = left_over().partition(|source| source.header.epoch < newest);
-        for path in begun.iter().map(|source| &source.path).chain(&unknown) {
+        for path in begun.iter().map(|source| &source.path) {
             self.remove(disk, path)?;
         }
         // Remove from the highest down, each durably before the next. A gap among them would look like a missing
@@ -269,6 +272,7 @@ impl WalOpener<'_, '_> {
         }
         let made = self.make_all(disk, wal.segments(), false)?;
         wal.segments().pace(self.options.segment_bytes);
+        wal.adopt_bad_files(&self.report.bad_files);
         if let Some(error) = made {
             tracing::warn!(%error, "no space for all spares");
             self.report.no_space = true;
@@ -324,6 +328,13 @@ impl WalOpener<'_, '_> {
             Err(e) => return Err(e.into()),
         }
         Ok(())
+    }
+
+    /// Removes a file that only takes space, so that a failure does not stop the opening.
+    pub(crate) fn discard(&mut self, disk: &mut BlockingDisk<'_>, path: &Path) {
+        if let Err(OpenError::Io(error)) = self.remove(disk, path) {
+            self.report.bad_files.push(BadFile::undeletable(path.to_path_buf(), error));
+        }
     }
 
     /// Replays the WAL and judges its tail.

@@ -183,6 +183,8 @@ pub(crate) enum JobOutcome {
     On,
     /// The disk is full. The partial file is being removed.
     NoSpace(IoError),
+    /// A file that nothing needs could not be deleted. Only its space is lost.
+    Undeletable(PathBuf, IoError),
     /// An error that fails the WAL until it is reopened.
     Failed(WalError),
 }
@@ -626,9 +628,11 @@ impl SegmentAllocator {
                     self.job = Some(self.prepare(number, file));
                     return JobOutcome::On;
                 }
-                // The file was missing.
-                AllocatorJob::DropReturned { .. } if error.kind == IoErrorKind::NotFound => {
-                    return JobOutcome::On;
+                AllocatorJob::DropReturned { path } | AllocatorJob::RemoveDiscarded { path } => {
+                    return match error.kind {
+                        IoErrorKind::NotFound => JobOutcome::On,
+                        _ => JobOutcome::Undeletable(path, error),
+                    };
                 }
                 job => return self.failed(&job, error, now),
             },
@@ -690,12 +694,33 @@ impl SegmentAllocator {
         JobOutcome::On
     }
 
+    /// Gives the position of a segment that `job` failed to make to the next one, because an epoch's segments are contiguous.
+    fn release_position(&mut self, job: &AllocatorJob) {
+        if let AllocatorJob::Claim { header, .. }
+        | AllocatorJob::Head { header, .. }
+        | AllocatorJob::NameHeaded { header, .. } = job
+        {
+            self.upcoming = SegmentHeader { bytes: self.upcoming.bytes, recycled: false, ..*header };
+        }
+    }
+
     fn failed(&mut self, job: &AllocatorJob, error: IoError, now: Monotonic) -> JobOutcome {
         let (path, file) = self.leftovers(job);
-        let discarding =
-            matches!(job, AllocatorJob::CloseDiscarded { .. } | AllocatorJob::RemoveDiscarded { .. });
-        if discarding {
+        if matches!(job, AllocatorJob::CloseDiscarded { .. }) {
             // Nothing depends on it: opening removes what is left.
+            return JobOutcome::On;
+        }
+        // A file that cannot be reused is deleted, and a new one takes its place.
+        let is_reused = matches!(
+            job,
+            AllocatorJob::NameReturned { .. }
+                | AllocatorJob::OpenReturned { .. }
+                | AllocatorJob::Claim { .. }
+        );
+        if is_reused && matches!(error.kind, IoErrorKind::Denied | IoErrorKind::NotFound) {
+            tracing::warn!(%error, "a file cannot be reused as a segment, and is deleted");
+            self.release_position(job);
+            self.returned.push_back(ReclaimedSegment { path, file, fits: false });
             return JobOutcome::On;
         }
         // A short write to a new spare that the probe does not explain most likely means a full disk.
@@ -706,13 +731,7 @@ impl SegmentAllocator {
             self.retry = Some(now.after(self.backoff));
             self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
             self.zeros = None;
-            if let AllocatorJob::Claim { header, .. }
-            | AllocatorJob::Head { header, .. }
-            | AllocatorJob::NameHeaded { header, .. } = job
-            {
-                // Reuse the position, because an epoch's segments are contiguous.
-                self.upcoming = SegmentHeader { bytes: self.upcoming.bytes, recycled: false, ..*header };
-            }
+            self.release_position(job);
             self.job = file.map(|file| AllocatorJob::CloseDiscarded { file, path });
             return JobOutcome::NoSpace(error);
         }
@@ -728,7 +747,6 @@ impl SegmentAllocator {
             AllocatorJob::CloseReturned { .. }
             | AllocatorJob::NameReturned { .. }
             | AllocatorJob::OpenReturned { .. } => "recycling a segment",
-            AllocatorJob::DropReturned { .. } => "removing a segment",
             AllocatorJob::SyncReturned { .. } | AllocatorJob::SyncDropped { .. } => "syncing the directory",
             _ => "making a segment",
         };

@@ -27,6 +27,8 @@ pub(crate) struct Contents {
     /// Whether a ref has lost some of its entries, so that its bytes are an estimate.
     pub(crate) is_estimated: bool,
     pub(crate) health: Health,
+    /// Whether the file cannot be opened or read at present, although it may be intact. No pass chooses it meanwhile.
+    pub(crate) is_inaccessible: bool,
 }
 
 /// The damage that is known of a file. It is not stored: after an opening, reads and scrubbing find it again.
@@ -71,7 +73,7 @@ impl Contents {
     }
 
     pub(crate) fn is_movable(&self) -> bool {
-        self.live > 0 && self.health != Health::AwaitsRepair
+        self.live > 0 && self.health != Health::AwaitsRepair && !self.is_inaccessible
     }
 
     /// Whether any trigger of a pass could concern the file while the disk has room. Most files of a large WAL are settled.

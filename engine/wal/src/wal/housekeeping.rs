@@ -35,6 +35,7 @@ impl Wal {
         self.keep_files(io);
         self.update_fullness();
         self.core.close_cold(io);
+        self.core.retry_bad_file(io);
         self.make_segments(io);
         self.read_for_scrubber(io);
         self.scrubber.write_headers(&mut self.core, io);
@@ -82,6 +83,7 @@ impl Wal {
             // Only a caller that saves can begin a checkpoint, so one that is overdue asks for no turn.
             self.checkpoints.due_at(core).filter(|at| *at > core.clock.now),
             core.segments.retry_at(),
+            core.bad_files.retry_at(),
             self.scrubber.next_at(core, idle, self.reader.is_busy()),
             core.space.refusal_deadline(core.clock.now),
         ])

@@ -10,6 +10,7 @@
 
 pub(crate) mod append;
 pub(crate) mod background;
+mod bad_files;
 pub(crate) mod disk_pressure;
 pub(crate) mod epoch;
 pub(crate) mod hints;
@@ -24,6 +25,7 @@ pub(crate) mod space;
 pub(crate) mod wal_core;
 pub(crate) mod writes;
 
+pub use bad_files::BadFile;
 pub use scrub::ScrubStats;
 pub use slow::{SlowBatchStats, SlowCause};
 
@@ -262,11 +264,13 @@ impl Wal {
                 PendingOp::Batch(seq) => self.written(seq, result.map(|_| ()), events),
                 PendingOp::Making => self.made(io, result),
                 PendingOp::Read(job) => {
+                    self.core.note_read(job.base, &result);
                     let (reader, cx) = &mut self.reads(io);
                     reader.read_done(cx, *job, result);
                     reader.resume_reads(cx);
                 }
                 PendingOp::OpenForRead(job) => {
+                    self.core.note_read(job.base, &result);
                     let (reader, cx) = &mut self.reads(io);
                     reader.opened_for_read(cx, *job, result);
                     reader.resume_reads(cx);
@@ -293,6 +297,7 @@ impl Wal {
                 PendingOp::OpenHeader => self.scrubber.header_opened(&mut self.core, io, result),
                 PendingOp::WriteHeader => self.scrubber.header_written(&mut self.core, io, result),
                 PendingOp::Check(file) => self.checked(file, result),
+                PendingOp::Retry => self.core.bad_file_retried(io, &result),
                 PendingOp::Closing => {}
             }
         }
@@ -584,6 +589,7 @@ impl Wal {
                     tracing::warn!(dir = %core.options.dir.display(), %error, "no space for a spare segment");
                 }
             }
+            JobOutcome::Undeletable(path, error) => core.note_bad_file(BadFile::undeletable(path, error)),
             JobOutcome::Failed(error) => return self.fail(error),
         }
         core.space.deduct(core.segments.taken());

@@ -29,6 +29,8 @@ pub(super) enum PendingOp {
     WriteHeader,
     /// The check that this file, the active segment, still has a name.
     Check(FileId),
+    /// Another attempt to open or delete a bad file.
+    Retry,
     Closing,
 }
 
@@ -36,7 +38,7 @@ impl PendingOp {
     /// The cause of a batch that is slow beside this operation. `filling` says whether a spare gets zeros.
     pub(super) const fn cause(&self, filling: bool) -> Option<SlowCause> {
         Some(match self {
-            PendingOp::Batch(_) | PendingOp::Check(_) | PendingOp::Closing => return None,
+            PendingOp::Batch(_) | PendingOp::Check(_) | PendingOp::Retry | PendingOp::Closing => return None,
             PendingOp::Making if filling => SlowCause::ZeroFill,
             PendingOp::Making => SlowCause::Roll,
             PendingOp::Verify | PendingOp::WriteSummary => SlowCause::Checkpoint,

@@ -5,6 +5,7 @@
 //! Reads, checkpoints, summaries, sorting and scrubbing keep their own state and are handed the core;
 //! the core does not know them.
 
+use super::bad_files::BadFiles;
 use super::idle_limits::IdleLimits;
 use super::operations::{Operations, PendingOp};
 use super::slow::SlowBatches;
@@ -43,6 +44,7 @@ pub(crate) struct WalCore {
     /// All segments and sorted files of the WAL, and those that are open.
     pub(super) files: SegmentTable,
     pub(super) open: OpenFiles,
+    pub(super) bad_files: BadFiles,
     /// The segment that is written.
     pub(super) active: Segment,
     /// The payload bytes of this opening before the active segment.
@@ -120,6 +122,7 @@ impl WalCore {
             catalog_mark: Position::ZERO,
             files: SegmentTable::default(),
             open: OpenFiles::default(),
+            bad_files: BadFiles::default(),
             active,
             rolled_at: 0,
             segments,

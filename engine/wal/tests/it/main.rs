@@ -1,5 +1,6 @@
 //! The integration tests of this crate. They are one program, because each program is compiled and linked anew.
 
+mod bad_files;
 mod cold;
 mod common;
 mod cycles;

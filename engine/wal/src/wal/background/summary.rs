@@ -6,7 +6,7 @@
 //! checkpoint lists.
 //!
 //! Entries that the opening found damaged are left out, and their spans stay in memory. A failed write is tried again.
-//! On a full disk the segment does without a summary instead, so that a pass can still free it. Readers then scan it.
+//! On a full disk, or if a bad file has the name, the segment does without a summary instead, so that a pass can still free it. Readers then scan it.
 
 use crate::error::WalError;
 use crate::format::{PieceStart, SummaryHead, SummarySpan, encode_summary};
@@ -20,7 +20,7 @@ use crate::wal::operations::PendingOp;
 use crate::wal::wal_core::WalCore;
 use core::time::Duration;
 use std::ops::Range;
-use tidelog_io::{FileId, Io, IoError, Output};
+use tidelog_io::{FileId, Io, IoError, IoErrorKind, Output};
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Index, Lsn, Monotonic, PartitionId, RecordHeader, RecordKind};
 
@@ -217,7 +217,8 @@ impl Summaries {
     ) -> Option<SummaryStage> {
         if let Some(error) = self.writer.take_error() {
             tracing::warn!(%error, "the summary of a segment could not be written");
-            if !core.is_full() {
+            // A bad file may block the summary's name for good, and the summaries of all later segments would wait.
+            if !core.is_full() && !matches!(error.kind, IoErrorKind::Denied | IoErrorKind::Exists) {
                 self.retry_at = Some(core.clock.now.after(AGAIN));
                 return None;
             }

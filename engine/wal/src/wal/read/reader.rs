@@ -467,6 +467,14 @@ impl WalReader {
             Err(error) if error.kind == IoErrorKind::NotFound && !cx.core.failed => {
                 self.missing(cx, job, error, "the file is missing")
             }
+            // The segment has everything that its summary has, so a summary that cannot be opened is replaced.
+            Err(error)
+                if error.kind == IoErrorKind::Denied
+                    && name::owner(job.base) != job.base
+                    && !cx.core.failed =>
+            {
+                self.missing(cx, job, error, "the file cannot be opened")
+            }
             Err(e) => self.end_read(cx, job, Err(ReadError::Io(e))),
         }
     }

@@ -2,8 +2,8 @@
 //! That makes old reads dense, keeps the index small, and frees the space of dead entries.
 //!
 //! [`Sorter`] runs one job at a time: a [`pass`], or a [`recount`]. [`choice`] says which, and [`pace`] how fast. A job
-//! has one read and one write in flight, and does a bounded amount of work in a turn. A failed operation abandons only
-//! the job.
+//! has one read and one write in flight, and does a bounded amount of work in a turn. A failed write abandons only
+//! the job, and a source that cannot be opened is skipped.
 
 mod choice;
 pub(crate) mod output;
@@ -14,7 +14,9 @@ mod source;
 
 use crate::error::{ReadError, WalError};
 use crate::segment::file_writer::FileWriter;
+use crate::segment::name;
 use crate::segment::table::TableVersion;
+use crate::wal::bad_files::is_access_error;
 use crate::wal::operations::PendingOp;
 use crate::wal::read::job::{ReadJob, ReadPurpose};
 use crate::wal::wal_core::WalCore;
@@ -312,13 +314,16 @@ impl Sorter {
         (self.is_reading, self.progress) = (false, Progress::Needs(Need::Step));
         let bytes = match result {
             Ok(bytes) => bytes,
-            // Other errors say nothing about the file.
-            Err(ReadError::Io(error))
-                if !matches!(error.kind, IoErrorKind::Device | IoErrorKind::NotFound) =>
-            {
-                return self.writer.abandon(error);
+            Err(error) => {
+                // Without its summary, a segment is scanned.
+                if matches!(&error, ReadError::Io(error) if is_access_error(error))
+                    && name::owner(extent) == extent
+                    && let Some(Job::Pass(pass)) = &mut self.job
+                {
+                    return pass.skip_source();
+                }
+                Bytes::new()
             }
-            Err(_) => Bytes::new(),
         };
         match &mut self.job {
             Some(Job::Pass(pass)) => pass.take(extent, bytes),

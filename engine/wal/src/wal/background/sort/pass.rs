@@ -87,6 +87,17 @@ impl Pass {
         }
     }
 
+    /// Gives up the source that is being read, because it is inaccessible. The entries that were not copied stay there, and
+    /// are not reported as corrupt.
+    pub(super) fn skip_source(&mut self) {
+        if self.is_copying()
+            && let Stage::Copy { output, .. } = std::mem::replace(&mut self.stage, Stage::Sync(Vec::new()))
+        {
+            self.plan.sources.remove(self.complete);
+            self.begin_source(output);
+        }
+    }
+
     /// Does one step. A checkpoint from `next_checkpoint` on has not begun yet.
     pub(super) fn step(
         &mut self,
