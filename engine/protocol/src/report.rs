@@ -291,7 +291,7 @@ pub enum SymptomKind {
 
 impl SymptomKind {
     /// The kinds that this version reports, with their names in JSON, metrics and the log.
-    pub const NAMES: [(SymptomKind, &str); 15] = [
+    pub const NAMES: [(SymptomKind, &str); 16] = [
         (SymptomKind::DiskFull, "disk_full"),
         (SymptomKind::DiskLow, "disk_low"),
         (SymptomKind::NodeSlow, "node_slow"),

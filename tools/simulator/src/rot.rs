@@ -208,7 +208,10 @@ impl FaultAtlas {
         });
         let name = match file {
             Some(file) => self.files.strike_sorted(world, random, (shard, file), harm),
-            None => self.files.strike_summary(world, random, shard, harm),
+            None => {
+                let harm = if random.below(4) == 0 { FileDamage::Denied } else { harm };
+                self.files.strike_summary(world, random, shard, harm)
+            }
         };
         self.struck |= name.is_some();
         name

@@ -531,6 +531,35 @@ fn a_full_disk_is_freed_again_and_again() {
     }
 }
 
+/// Regression: no file was under four fifths live, so no pass ran and the disk stayed full.
+#[test]
+fn deleting_one_of_many_interleaved_logs_frees_a_full_disk() {
+    // Large entries in large segments leave little padding, which counts as garbage too.
+    const SEGMENT: u64 = 1 << 20;
+    for (logs, segments) in [(8, 32), (16, 56)] {
+        let options = Options { log_bytes_target: u64::MAX, ..Bare::options(SEGMENT) };
+        let mut bare = Bare::new(1, options, |_, _| 16_320);
+        bare.world.set_capacity(NODE, Some(segments * SEGMENT));
+        let fill = |bare: &mut Bare, first: u64| {
+            let before = bare.last(1);
+            while !bare.wal.is_full() {
+                while !bare.wal.is_full() {
+                    bare.tell_space();
+                    bare.write((first..logs).cycle().take(48));
+                }
+                bare.rest(2);
+            }
+            (bare.last(1) - before) * (logs - first) * (16 << 10)
+        };
+        let deleted = fill(&mut bare, 0) / logs;
+        bare.forget(0);
+        bare.rest(6);
+        let taken = fill(&mut bare, 1);
+        assert!(taken >= deleted / 2, "{logs} logs: {taken} of {deleted} bytes: {:?}", bare.stats());
+        bare.crash_and_check();
+    }
+}
+
 /// Somebody else takes all free space, so that not even a summary fits.
 #[test]
 fn a_disk_without_any_room_is_freed_through_its_spares() {

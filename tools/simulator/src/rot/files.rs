@@ -8,7 +8,7 @@ use crate::checkers::{Checkers, SortedFile};
 use crate::platter;
 use std::collections::BTreeSet;
 use std::ops::Range;
-use tidelog_sim::{Random, World};
+use tidelog_sim::{FileAccess, Random, World};
 
 /// The bytes of a record's header, and the most padding that may follow its payload.
 const RECORD_HEAD: u64 = 64;
@@ -25,6 +25,8 @@ pub(super) enum FileDamage {
     Missing,
     /// A file of another cluster with the same name and layout takes its place.
     Foreign,
+    /// The file cannot be opened. Only summaries get this fault, because the WAL replaces no other such file.
+    Denied,
 }
 
 impl FileDamage {
@@ -38,6 +40,7 @@ impl FileDamage {
                 platter::make_foreign(&mut bytes);
                 world.write_raw(node, path, 0, &bytes)
             }),
+            FileDamage::Denied => world.set_access(node, path, FileAccess::NoOpen),
         }
     }
 }
@@ -49,11 +52,12 @@ pub(super) const OF_SORTED: [&str; 4] = [
     "damage: sorted file missing",
     "damage: sorted file of another cluster",
 ];
-pub(super) const OF_SUMMARY: [&str; 4] = [
+pub(super) const OF_SUMMARY: [&str; 5] = [
     "damage: byte of a summary",
     "damage: page of a summary",
     "damage: summary missing",
     "damage: summary of another cluster",
+    "damage: summary cannot be opened",
 ];
 
 /// The record of the damaged files.

@@ -24,6 +24,7 @@ mod recovery;
 mod removed;
 mod slow;
 mod snapshot_turns;
+mod space;
 mod symptoms;
 mod time;
 mod transfer;
