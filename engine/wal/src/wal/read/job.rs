@@ -298,7 +298,11 @@ impl ReadJob {
                     return Err(damage("the record is not there".into()));
                 }
                 let rest = bytes.get(at..end.min(bytes.len())).unwrap_or_default();
-                let header = RecordHeader::decode(rest).map_err(|e| damage(e.to_string()))?;
+                // The intact entries before a corrupt one are a run of their own, and the next read reports the corruption.
+                let header = match RecordHeader::decode(rest) {
+                    Err(_) if run.bytes > 0 => break 'spans,
+                    decoded => decoded.map_err(|e| damage(e.to_string()))?,
+                };
                 let len = header.record_bytes();
                 if header.partition == self.partition
                     && header.kind.is_entry()
@@ -313,8 +317,13 @@ impl ReadJob {
                         next = next.next();
                         run.first = next;
                     } else if expected == next {
-                        RecordHeader::decode_record(rest)
-                            .map_err(|e| DamagedEntries { through: expected, ..damage(e.to_string()) })?;
+                        match RecordHeader::decode_record(rest) {
+                            Ok(_) => {}
+                            Err(_) if run.bytes > 0 => break 'spans,
+                            Err(e) => {
+                                return Err(DamagedEntries { through: expected, ..damage(e.to_string()) });
+                            }
+                        }
                         if run.bytes + len > self.bytes_max && run.bytes > 0 {
                             break 'spans;
                         }
