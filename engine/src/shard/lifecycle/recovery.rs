@@ -96,6 +96,9 @@ impl Replay for ReplayCollector {
             _ => {}
         }
     }
+    fn header_of_corrupt_entry(&mut self, partition: PartitionId, meta: &EntryMeta) {
+        self.member(partition).into_iter().for_each(|restored| restored.entry(meta));
+    }
     fn moved(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]) {
         self.of(partition).moved(meta, payload);
     }

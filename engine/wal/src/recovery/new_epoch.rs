@@ -354,7 +354,7 @@ impl WalOpener<'_, '_> {
                     false => self.put_again(disk, wal, record, whole),
                 }
             }
-            PieceKind::Damaged { first, last, generation, moved: false, kind } => {
+            PieceKind::Damaged { first, last, generation, moved: false, kind, .. } => {
                 let is_configuration = *kind == RecordKind::Configuration;
                 let kind = if is_configuration { RecordKind::LostConfiguration } else { RecordKind::Lost };
                 self.put_control(disk, wal, &damaged_record(kind, part.partition, *first, *last, *generation))

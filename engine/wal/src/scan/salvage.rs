@@ -2,7 +2,7 @@
 //!
 //! The spans of the batch (from its footer, or from the echo in the next batch) list its contents. A span repeats a
 //! control record in full. An entry is salvaged if a valid record of its partition, index and generation is found;
-//! otherwise it is damaged. Records are walked only from known starts: the batch's first record and those that spans
+//! otherwise it is damaged, but its header is kept if that is intact. Records are walked only from known starts: the batch's first record and those that spans
 //! point at. They are never searched for, because a payload may contain the image of a record.
 //!
 //! The pieces come in the order of the spans. A partition's log can be replayed in that order, because a run of entries
@@ -44,8 +44,16 @@ pub(crate) enum PieceKind {
     Base { offset: usize, record: RecordHeader },
     /// An entry at `offset` in the batch. If `moved`, it is the newest copy of an entry that is already in the log.
     Entry { offset: usize, record: RecordHeader, moved: bool },
-    /// Damaged entries, or with `moved` their damaged newer copies. `kind` is that of their span.
-    Damaged { first: Index, last: Index, generation: Generation, moved: bool, kind: RecordKind },
+    /// Damaged entries, or with `moved` their damaged newer copies. `kind` is that of their span. `headers` has
+    /// the intact headers among them, in order, with their offsets in the batch.
+    Damaged {
+        first: Index,
+        last: Index,
+        generation: Generation,
+        moved: bool,
+        kind: RecordKind,
+        headers: Vec<(usize, RecordHeader)>,
+    },
 }
 
 impl PieceKind {
@@ -60,7 +68,7 @@ impl PieceKind {
 /// Salvages the pieces of an invalid batch that is known to have held `spans`. Without `cluster`, entries of any
 /// cluster are accepted, for tools that do not know the tag.
 pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Vec<SalvagedItem> {
-    let found = good_entries(bytes, spans, cluster);
+    let found = entry_headers(bytes, spans, cluster);
     let mut pieces: Vec<SalvagedItem> = Vec::new();
     let mut moving = 0;
     for (at, span) in spans.iter().enumerate() {
@@ -98,20 +106,27 @@ pub(crate) fn salvaged(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Ve
             let (index, generation) = (Index(index), span.generation);
             let moved = moving > 0;
             moving -= u64::from(moved);
-            if let Some(&(offset, record)) = found.get(&(at, index)) {
+            let header = found.get(&(at, index)).copied();
+            let is_intact = |(offset, _): &(usize, RecordHeader)| {
+                bytes.get(*offset..).is_some_and(|rest| RecordHeader::decode_record(rest).is_ok())
+            };
+            if let Some((offset, record)) = header.filter(is_intact) {
                 pieces.push(SalvagedItem { partition, what: PieceKind::Entry { offset, record, moved } });
                 continue;
             }
             if let Some(SalvagedItem {
                 partition: of,
-                what: PieceKind::Damaged { last, generation: g, moved: m, kind: RecordKind::Data, .. },
+                what:
+                    PieceKind::Damaged { last, generation: g, moved: m, kind: RecordKind::Data, headers, .. },
             }) = pieces.last_mut()
                 && (*of, *g, *m, kind) == (partition, generation, moved, RecordKind::Data)
                 && last.next() == index
             {
                 *last = index;
+                headers.extend(header);
             } else {
-                let what = PieceKind::Damaged { first: index, last: index, generation, moved, kind };
+                let headers = Vec::from_iter(header);
+                let what = PieceKind::Damaged { first: index, last: index, generation, moved, kind, headers };
                 pieces.push(SalvagedItem { partition, what });
             }
         }
@@ -124,8 +139,8 @@ const fn is_of_lost(kind: RecordKind) -> bool {
     matches!(kind, RecordKind::Lost | RecordKind::LostCopies | RecordKind::LostConfiguration)
 }
 
-/// Finds the valid entries that the spans name, with their offsets, keyed by (position of the span, index).
-fn good_entries(
+/// Finds the valid headers of the entries that the spans name, with their offsets, keyed by (position of the span, index).
+fn entry_headers(
     bytes: &[u8],
     spans: &[Span],
     cluster: Option<u32>,
@@ -160,7 +175,6 @@ fn good_entries(
                 && span.generation == generation
                 && span.a <= index
                 && index <= span.last()
-                && RecordHeader::decode_record(rest).is_ok()
             {
                 found.entry((own, index)).or_insert((at, record));
             }

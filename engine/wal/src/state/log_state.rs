@@ -314,6 +314,35 @@ impl ReplayedState {
         Ok(())
     }
 
+    /// Replays corrupt entries of the batch at `batch`, which follow the partition's last one.
+    ///
+    /// An entry with one of the intact `headers` is indexed like any other, as if it had become corrupt after this opening.
+    /// Every read verifies its payload.
+    fn corrupt_entries(
+        &mut self,
+        partition: PartitionId,
+        batch: Lsn,
+        lost: LostEntries,
+        headers: &[(usize, RecordHeader)],
+        replay: &mut dyn Replay,
+    ) {
+        let (log, mut headers) = (self.partitions.of(partition), headers.iter().peekable());
+        while log.last.index < lost.last {
+            let first = log.last.index.next();
+            if let Some((offset, record)) = headers.next_if(|(_, record)| record.index == first) {
+                let (lsn, bytes) = (batch.plus(*offset as u64), record.record_bytes() as u32); // within a batch
+                log.close();
+                log.note(record.position(), Boundary::before(record), lsn, bytes, batch, &mut self.files);
+                log.close();
+                replay.header_of_corrupt_entry(partition, &record.meta());
+            } else {
+                let last = headers.peek().map_or(lost.last, |(_, record)| record.index.prev());
+                log.note_damaged(first, Position::new(last, lost.generation), batch, &mut self.files);
+            }
+            replay.damaged(partition, LostEntries { first, last: log.last.index, ..lost });
+        }
+    }
+
     /// Replays the salvaged parts of an invalid batch, in the order of its spans.
     pub(crate) fn apply_invalid(
         &mut self,
@@ -344,7 +373,7 @@ impl ReplayedState {
                 }
                 // Fall back to the older copy if it still exists. Its segment is reclaimed only some time after the
                 // newer copy is durable. Without an older copy the entry is damaged.
-                PieceKind::Damaged { first, last, generation, moved: true, kind } => {
+                PieceKind::Damaged { first, last, generation, moved: true, kind, .. } => {
                     let log = self.partitions.of(partition);
                     let (first, last, generation, kind) = (*first, *last, *generation, *kind);
                     for index in first.0..=last.0 {
@@ -365,7 +394,7 @@ impl ReplayedState {
                         }
                     }
                 }
-                PieceKind::Damaged { first, last, generation, moved: false, kind } => {
+                PieceKind::Damaged { first, last, generation, moved: false, kind, headers } => {
                     let log = self.partitions.of(partition);
                     let (first, last, generation) = (*first, *last, *generation);
                     let follows =
@@ -375,9 +404,11 @@ impl ReplayedState {
                             "a lost entry does not follow the one before it: other entries are lost as well";
                         return Err(wrong(0, first, what));
                     }
-                    log.note_damaged(first, Position::new(last, generation), at, &mut self.files);
                     let lost = LostEntries { first, last, generation, suspect, kind: *kind };
-                    replay.damaged(partition, lost);
+                    // The next opening finds only Lost records for a suspect batch, so its headers would be of no use.
+                    let is_header_enough = !suspect && *kind != RecordKind::Configuration;
+                    let headers = if is_header_enough { headers.as_slice() } else { &[] };
+                    self.corrupt_entries(partition, at, lost, headers, replay);
                 }
                 // A checkpoint is written again later. Losing one only costs more reading.
                 PieceKind::Control(record) if is_local(record.kind) => {}

@@ -14,6 +14,11 @@ pub trait Replay {
     /// The bytes of entries are damaged. Either they follow the partition's last one, or they are in the log
     /// already and only their newest copies are damaged.
     fn damaged(&mut self, partition: PartitionId, lost: LostEntries);
+    /// The intact header of a durable entry that follows the partition's last one, and whose payload is corrupt. The
+    /// header holds all effects of the entry, so this is never a configuration. [`Self::damaged`] reports the entry next.
+    fn header_of_corrupt_entry(&mut self, partition: PartitionId, meta: &EntryMeta) {
+        let _ = (partition, meta);
+    }
     /// A good copy of an entry that is already in the log. It repairs the entry if that was damaged.
     fn moved(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]);
     /// A lower bound of the high-water mark.
