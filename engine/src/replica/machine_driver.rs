@@ -63,12 +63,15 @@ impl MachineDriver<'_> {
         self.report();
     }
 
-    /// Tells the protocol whether there is a state machine, and whether it lacks a snapshot.
+    /// Tells the protocol whether there is a state machine, how far it is, and whether it lacks a snapshot.
     pub(super) fn report(self) {
         if !self.replica.status().marking {
             self.replica.environment_mut().lacks_state = self.applier.lacks(self.replica);
         }
         self.replica.environment_mut().has_state_machine = self.applier.machine().is_some();
+        if self.replica.log().is_damaged() {
+            self.replica.note_applied(self.applier.reached());
+        }
     }
 }
 

@@ -632,6 +632,7 @@ impl PartitionReplica {
     /// Marks a range of entries as damaged. `place` describes where the damage was found.
     pub(crate) fn found_damaged(&mut self, cx: &mut Context<'_>, range: DamagedRange, place: &str) {
         self.repairer.note_damage(place);
+        self.replica.note_applied(self.applier.reached());
         self.repairer.found(RepairContext::of(&mut self.replica, cx), range);
         if self.is_damaged() {
             cx.outbox.damaged(self.id);
@@ -673,6 +674,7 @@ impl PartitionReplica {
                 let may_read = self.read_again_at.is_none();
                 self.machine_driver().feed(cx, limit, may_read);
             }
+            None if self.is_damaged() => self.pass_corrupt_entries(),
             None => self.applier.note_applicable(limit),
         }
         if self.applier.has_committed_waiters() {
@@ -681,6 +683,15 @@ impl PartitionReplica {
         if self.reads.parked() > 0 {
             self.wake_readers(cx);
         }
+    }
+
+    /// Without a state machine, nothing needs the bytes of a committed entry whose effect is known. So such an entry
+    /// does not hold the low-water mark back.
+    #[cold]
+    fn pass_corrupt_entries(&mut self) {
+        let known = self.replica.log().first_unusable().map_or(self.replica.marks().high_water, Index::prev);
+        let applied = self.applier.processed_to().max(known);
+        self.applier.note_applicable(self.replica.applicable_after(applied));
     }
 
     #[inline(never)]

@@ -17,6 +17,8 @@ use tidelog_types::{NodeId, PartitionId, Position};
 pub(crate) struct Outbox {
     blocked: Vec<PartitionId>,
     damaged: BTreeSet<PartitionId>,
+    /// The partitions among `damaged` whose damage the opening of the WAL has found.
+    damaged_at_opening: BTreeSet<PartitionId>,
     parked: BTreeSet<PartitionId>,
     accusations: Vec<(NodeId, PartitionId, &'static str)>,
     exclusion: Option<ExclusionReason>,
@@ -41,6 +43,7 @@ impl Outbox {
         let Outbox {
             blocked: _,
             damaged: _,
+            damaged_at_opening: _,
             parked: _,
             measures: _,
             accusations,
@@ -73,18 +76,29 @@ impl Outbox {
         self.measures.damage_found += u64::from(self.damaged.insert(id));
     }
 
+    /// Like [`Self::damaged`], for a replica that starts with damage.
+    pub(crate) fn damaged_at_opening(&mut self, id: PartitionId) {
+        self.damaged(id);
+        self.damaged_at_opening.insert(id);
+    }
+
     pub(crate) fn repaired(&mut self, id: PartitionId) {
         self.damaged.remove(&id);
+        self.damaged_at_opening.remove(&id);
     }
 
     /// Discards the lasting notices of a replica that has ended.
     pub(crate) fn forget(&mut self, id: PartitionId) {
-        self.damaged.remove(&id);
+        self.repaired(id);
         self.parked.remove(&id);
     }
 
     pub(crate) fn has_damage(&self) -> bool {
         !self.damaged.is_empty()
+    }
+
+    pub(crate) fn has_damage_from_opening(&self) -> bool {
+        !self.damaged_at_opening.is_empty()
     }
 
     /// Reports that reads wait at a partition, so that the shard finds them when their client is gone.

@@ -32,6 +32,9 @@ use tidelog_wal::RecordRun;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1000);
 /// The delay before the next request, after a denial or a request that could not be sent.
 const PAUSE: Duration = Duration::from_millis(100);
+/// The delay after all peers were asked in vain, if [that is expected to last](is_lasting). A power cut can leave thousands
+/// of partitions in this state, and their requests must not keep the nodes from answering the operator.
+const ROUND_PAUSE: Duration = Duration::from_secs(2);
 /// The time for which a peer's lost entries are retained after it has asked for them.
 const LACKING_FOR: Duration = Duration::from_secs(10);
 /// Time between two requests for a base, each to another peer.
@@ -67,6 +70,8 @@ pub(super) struct Repairer {
     /// Selects the next peer to ask.
     turn: usize,
     not_before: Monotonic,
+    /// Whether [`ROUND_PAUSE`] follows if the outstanding request fails.
+    ends_round: bool,
     /// The last generation in which all peers were asked at once.
     decided_in: Generation,
     /// A description of the first damage found, for messages.
@@ -91,6 +96,7 @@ impl ConstDefault for Repairer {
         in_vain: 0,
         turn: 0,
         not_before: Monotonic(0),
+        ends_round: false,
         decided_in: Generation::ZERO,
         place: String::new(),
         known: 0,
@@ -151,7 +157,11 @@ impl Repairer {
             n => format!(" (and {} more)", n - 1),
         };
         let place = &self.place;
-        let what = if replica.is_alone() {
+        let is_lost =
+            replica.is_alone() || self.unrepairable(replica).is_some_and(|lost| lost.first == index);
+        let what = if is_lost && replica.first_blocking_entry().is_none() {
+            "no replica has an intact copy; continue after this record, or trim the log past it"
+        } else if replica.is_alone() {
             "there is no other replica to fetch it from; restart the node, and restore the directory if the damage stays"
         } else {
             "it is being fetched from the other replicas"
@@ -162,19 +172,20 @@ impl Repairer {
         )
     }
 
-    /// Returns the error for appends if this replica is a single voter with damage, which takes none.
+    /// Returns the error for appends if this replica is a single voter that corruption keeps from leading.
     pub(super) fn refusal(&self, replica: &Replica) -> Option<RequestError> {
-        let first = replica.log().damaged_from(Index(1)).filter(|_| replica.is_alone())?;
+        let first =
+            replica.first_blocking_entry().filter(|_| replica.is_alone() && replica.log().is_damaged())?;
         Some(self.damage_error(replica.status().partition, replica, first))
     }
 
     /// The first entry that keeps this replica from leading, for the status.
     pub(super) fn damage_status(&self, replica: &Replica) -> Option<DamageStatus> {
-        let (first, (denied, by)) = (replica.log().first_unusable()?, &self.denied);
+        let (first, (denied, by)) = (replica.first_blocking_entry()?, &self.denied);
         Some(filled!(DamageStatus {
             index: first,
             generation: replica.log().generation_at(first).unwrap_or_default(),
-            generation_before: replica.log().recoverable_end().map(|end| end.generation),
+            generation_before: replica.recoverable_end().map(|end| end.generation),
             lacked_by: by.iter().filter(|_| *denied == first).copied().collect(),
         }))
     }
@@ -281,6 +292,9 @@ impl Repairer {
         let mut helpers = replica.repair_sources();
         let turn = self.turn % helpers.len().max(1);
         helpers.rotate_left(turn);
+        self.ends_round = self.in_vain + 1 >= helpers.len()
+            && replica.repair_wanted(range.last.next()).is_none()
+            && is_lasting(replica, now);
         if !deciding {
             helpers.truncate(1);
         }
@@ -296,10 +310,10 @@ impl Repairer {
     /// There can be more helpers than peers, because a node that left and came back has two replicas. With fewer
     /// requests than helpers, every round for a range could go to the same ones.
     fn next_wanted(&mut self, replica: &Replica, deciding: bool) -> Option<DamagedRange> {
-        let first = replica.repair_wanted(Index(1))?;
         if deciding {
-            return Some(first);
+            return replica.most_wanted_repair();
         }
+        let first = replica.repair_wanted(Index(1))?;
         let from = |at| replica.repair_wanted(at).unwrap_or(first);
         let mut range = from(self.at);
         let over = range.first == self.at && self.in_vain >= replica.repair_sources().len();
@@ -390,7 +404,8 @@ impl Repairer {
 
     /// Ends the outstanding request. The next one follows at once after `progress`, and otherwise after a pause.
     fn end_fetch(&mut self, reads: &mut ReadScheduler, now: Monotonic, progress: bool) {
-        self.stop_asking(reads, if progress { now } else { now.after(PAUSE) });
+        let pause = if self.ends_round { ROUND_PAUSE } else { PAUSE };
+        self.stop_asking(reads, if progress { now } else { now.after(pause) });
     }
 
     fn stop_asking(&mut self, reads: &mut ReadScheduler, not_before: Monotonic) {
@@ -400,10 +415,10 @@ impl Repairer {
         self.not_before = not_before;
     }
 
-    /// Records that a peer cannot supply the entry at `first`, if that is the first damaged one. Later damage is asked
-    /// for again when it becomes the first.
+    /// Records that a peer cannot supply the entry at `first`, if that is the most wanted one. Other damage is asked
+    /// for again when it takes that place.
     pub(super) fn note_peer_lacks(&mut self, replica: &Replica, by: NodeId, first: Index) {
-        if replica.repair_wanted(Index(1)).is_none_or(|lost| lost.first != first) {
+        if replica.most_wanted_repair().is_none_or(|lost| lost.first != first) {
             return;
         }
         if self.denied.0 != first {
@@ -412,11 +427,11 @@ impl Repairer {
         self.denied.1.insert(by);
     }
 
-    /// The first damaged range, if every peer has answered that it lacks the first entry of it. That entry is
+    /// The most wanted damaged range, if every peer has answered that it lacks the first entry of it. That entry is
     /// unrecoverable, unless a reply with it is in flight.
     pub(super) fn unrepairable(&self, replica: &Replica) -> Option<DamagedRange> {
         let (first, by) = &self.denied;
-        let lost = replica.repair_wanted(Index(1))?;
+        let lost = replica.most_wanted_repair()?;
         (lost.first == *first && replica.peers().iter().all(|peer| by.contains(peer))).then_some(lost)
     }
 
@@ -474,9 +489,10 @@ impl Repairer {
     /// Asks the next peer for a base, and schedules the next request.
     #[cold]
     pub(super) fn fetch_base(&mut self, cx: &mut Context<'_>, replica: &Replica) {
-        self.base_at = cx.clock.now.after(ASK_EVERY);
         let helpers = replica.repair_sources();
         let turn = self.base_turn.checked_rem(helpers.len()).unwrap_or(0);
+        let ends_round = turn + 1 == helpers.len() && is_lasting(replica, cx.clock.now);
+        self.base_at = cx.clock.now.after(if ends_round { ROUND_PAUSE } else { ASK_EVERY });
         self.base_turn = self.base_turn.wrapping_add(1);
         if let Some(&helper) = helpers.get(turn) {
             let removed = replica.base_wanted().unwrap_or(Index::ZERO);
@@ -505,6 +521,13 @@ impl Repairer {
         }
         allowed
     }
+}
+
+/// Whether a replica has long had no leader because of a torn end, so that it probably waits for an operator. It still asks
+/// all peers at once whenever it wins an election.
+fn is_lasting(replica: &Replica, now: Monotonic) -> bool {
+    let is_torn = replica.first_blocking_entry().is_some_and(|first| first > replica.marks().high_water);
+    is_torn && replica.status().is_long_leaderless(now)
 }
 
 /// Sends a run of entries to a peer that lost them.
@@ -593,6 +616,25 @@ mod tests {
             now = now.after(ANSWER_TIMEOUT);
         }
         assert_eq!(asked, [(3, 2), (3, 3), (7, 2), (7, 3), (3, 2)]);
+    }
+
+    /// Regression: a thousand torn partitions kept their nodes too busy to answer `tidelog recover plan`.
+    #[test]
+    fn torn_end_that_no_peer_supplies_is_requested_less_often() {
+        let torn = DamagedRange { first: Index(11), last: Index(11), generation: Generation(1) };
+        let (mut replica, mut repairer, mut reads) =
+            (follower(|log| log.suspect(torn)), Repairer::default(), ReadScheduler::new(0));
+        let mut pauses = |now: Monotonic| {
+            [(); 2].map(|()| {
+                repairer.not_before = now;
+                let (_, asked) = repairer.next_fetch(ID, &replica, now, &mut reads).unwrap();
+                let lost = header(11).position();
+                step(&mut replica, &mut reads, |step| repairer.take_missing(step, asked[0], lost, None));
+                repairer.not_before.since(CLOCK.now)
+            })
+        };
+        assert_eq!(pauses(CLOCK.now), [PAUSE, PAUSE]);
+        assert_eq!(pauses(CLOCK.now.after(Duration::from_secs(3600))), [PAUSE, ROUND_PAUSE]);
     }
 
     #[test]

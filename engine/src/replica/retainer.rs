@@ -157,8 +157,10 @@ impl Retainer {
         let Some(machine) = view.machine() else { return false };
         let mark = view.replica.log().snapshot().index;
         let news = machine.applied() > mark && !view.applier.is_unavailable();
-        // A snapshot replaces damaged entries that are applied and that no replica has.
-        if view.is_damaged() && view.unrepairable().is_some_and(|lost| lost.last <= machine.applied()) {
+        // No replica has an intact copy of an applied entry, so a restart could not rebuild the state from the log.
+        let is_needed =
+            view.replica.log().damaged_from(mark.next()).is_some_and(|first| first <= machine.applied());
+        if is_needed && (view.replica.is_alone() || view.unrepairable().is_some()) {
             return news;
         }
         let old = self.keep.snapshot_interval.is_some_and(|max| now.since(self.snapshot_at) >= max);
@@ -421,7 +423,8 @@ impl Retainer {
         announced: bool,
         room: usize,
     ) -> usize {
-        if view.is_damaged() {
+        if metas.first().is_some_and(|first| view.replica.log().damaged_from(first.position.index).is_some())
+        {
             return 0; // repairs have no reserved space
         }
         let marks = view.replica.marks();
@@ -504,18 +507,7 @@ impl RetentionView<'_> {
         let snapshot = self.covered().next();
         // After a restart, the state machine needs the entries after the snapshot.
         let start = self.machine().map_or(log_start, |_| log_start.min(snapshot));
-        if snapshot <= start { start } else { start.max(self.replaced_by(snapshot)) }
-    }
-
-    /// Returns the index below which a snapshot releases entries without a log start. `snapshot` is the first entry after
-    /// it.
-    #[inline(never)]
-    fn replaced_by(self, snapshot: Index) -> Index {
-        // The replica could never lead again with damaged entries that no replica has.
-        let lost = self.unrepairable().filter(|lost| lost.last < snapshot);
-        let lost = lost.map_or(Index::ZERO, |lost| lost.last.next());
-        let free = if self.keeps_entries() { Index::ZERO } else { snapshot };
-        free.max(lost).min(snapshot)
+        if snapshot <= start || self.keeps_entries() { start } else { snapshot }
     }
 
     fn keeps_entries(&self) -> bool {
@@ -703,9 +695,9 @@ mod tests {
         assert_eq!(released_by(11, &[Control::Delete]), Index(11));
     }
 
-    /// Seed 411721938: the damaged entry lay behind the snapshot, so the records were removed for nothing.
+    /// Regression: the intact records before a corrupt one were removed, although nobody had trimmed them.
     #[test]
-    fn damage_releases_records_only_if_the_snapshot_covers_all_of_it() {
+    fn corruption_below_a_snapshot_releases_no_records() {
         let released_for = |first: u64, last: u64| {
             let control = Control::Settings { version: 1, settings: Default::default() };
             let (kind, batch) = (control.kind().unwrap(), BatchHead::NONE);
@@ -719,7 +711,7 @@ mod tests {
             (2..=3).for_each(|peer| repairer.note_peer_lacks(&replica, NodeId(peer), first));
             removable_below(&replica, &repairer)
         };
-        assert_eq!([released_for(3, 4), released_for(8, 9), released_for(9, 9)], [5, 1, 1].map(Index));
+        assert_eq!([released_for(3, 4), released_for(8, 9), released_for(9, 9)], [1, 1, 1].map(Index));
     }
 
     #[test]

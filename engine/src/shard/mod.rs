@@ -288,8 +288,8 @@ impl Shard {
                     || open.catalog.has_followed(self.node.map.as_ref())
                         && open.replicas.partitions.iter().all(|(_, p)| {
                             let (replica, marks) = (p.replica(), p.marks());
-                            // Damage keeps the only voter from leading, and waiting does not repair it.
-                            replica.log().is_damaged() && !p.is_restoring()
+                            // Damage may keep the only voter from leading, and waiting does not repair it.
+                            p.is_damaged() && replica.first_blocking_entry().is_some() && !p.is_restoring()
                                 || p.has_stopped()
                                 || replica.is_leader()
                                     && marks.high_water == replica.marks().last

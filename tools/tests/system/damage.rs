@@ -160,8 +160,7 @@ fn damage_that_nobody_reads() {
     cluster.assert_all_sound();
 }
 
-/// A flipped bit in a cluster of one node, which has no peer to ask. Earlier records can be read, and nothing can be
-/// appended.
+/// A flipped bit in a cluster of one node, which has no peer to ask. Only the reads that reach the record fail.
 #[test]
 fn a_flipped_bit_in_the_only_copy() {
     let mut cluster = Cluster::start(&Shape { nodes: 1, ..Shape::default() });
@@ -174,11 +173,9 @@ fn a_flipped_bit_in_the_only_copy() {
     let file = batch.file.to_str().expect("UTF-8");
     cluster.start_node(1);
     let place = [file, &batch.offset.to_string(), "partition 0", &format!("index {hit}")];
-    let refused = cluster.append("more\n", &["--timeout", "2s"]);
+    cluster.append_all("more\n", &[]);
     let read = cluster.tidelog("read", &["--node", "1", "--from", "1"]);
-    for said in [&refused, &read] {
-        assert_ne!(said.code, 0, "{said:?}");
-    }
+    assert_ne!(read.code, 0, "{read:?}");
     let words = format!("{}{}", read.stdout, read.stderr);
     for part in place {
         assert!(words.contains(part), "{part}: {words}");
@@ -189,7 +186,6 @@ fn a_flipped_bit_in_the_only_copy() {
     cluster.stop();
     overwrite(&batch.file, batch.record + HIT, |bytes| bytes[0] ^= 0x10, 1);
     cluster.start_node(1);
-    cluster.append_all("more\n", &[]);
     assert_eq!(payloads(&cluster, 1), ["before", "the one that is hit", "after", "more"]);
     cluster.stop();
 }

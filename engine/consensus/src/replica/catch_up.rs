@@ -174,7 +174,7 @@ impl Replica {
     /// snapshot before a leader can be elected. A leader commits only by counting (R15).
     pub(super) fn learn_commit(&mut self, from: Member, entry: Position, effects: &mut Effects) {
         // A candidate may be about to truncate entries that it has lost.
-        let is_whole = !self.log.is_damaged() && !self.log.sessions().has_unknown();
+        let is_whole = self.log.first_unusable().is_none();
         let shared = self.log.generations().last_within(entry).filter(|it| it.generation == entry.generation);
         if let Some(shared) =
             shared.filter(|_| is_whole && !self.is_leader() && self.repair_sources().contains(&from))

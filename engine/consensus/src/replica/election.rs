@@ -17,7 +17,7 @@ use crate::effects::{Effects, Outgoing, TroubleEvent};
 use crate::membership::Member;
 use crate::message::{AssertingMessage, FreeMessage, Message};
 use tidelog_types::memory::LazyBox;
-use tidelog_types::{Clock, Generation, Index, NodeId, Position, Ticket, WallMs};
+use tidelog_types::{Clock, Generation, NodeId, Position, Ticket, WallMs};
 
 /// The voters that granted, with their wall clocks.
 #[derive(Clone, Debug, Default)]
@@ -78,7 +78,8 @@ impl Replica {
         }
         // Undamaged replicas campaign first, because they can lead at once. Replicas with a steady disk also go before
         // those whose disk is likely to stall again.
-        let late = self.log.is_damaged() || self.environment.disk.health == DiskHealth::Behind;
+        let late =
+            self.log.is_damaged() && !self.is_alone() || self.environment.disk.health == DiskHealth::Behind;
         if late && self.timer.defer_campaign(clock.now, timeout) {
             return;
         }
@@ -270,12 +271,13 @@ impl Replica {
 
     /// Handles a won election.
     pub(super) fn elected(&mut self, clock: Clock, effects: &mut Effects) {
+        let can_lead = self.first_blocking_entry().is_none();
         let RoleState::Candidate { votes, deciding, .. } = &mut self.state else { return };
         // A truncation may have restored an earlier configuration, whose majority is needed too.
         if !self.membership.configuration().is_won(|node| votes.has(node)) {
             return;
         }
-        if !self.log.is_damaged() && !self.log.sessions().has_unknown() {
+        if can_lead {
             let votes = core::mem::take(votes);
             self.lead(clock, &votes, effects);
         } else if deciding.is_none() {
@@ -284,17 +286,13 @@ impl Replica {
         }
     }
 
-    /// Whether an election could make this replica leader: all its damaged entries are above its high-water mark, and
+    /// Whether an election could make this replica leader: all entries that block it are above its high-water mark, and
     /// it knows the members. A replica whose newest configuration may be lost only votes.
     pub(super) fn is_electable(&self) -> bool {
         if self.log.configurations().is_uncertain() || self.environment.lacks_state {
             return false;
         }
-        let lost = [self.log.damaged_from(Index(1)), self.log.unknown_from(Index(1))];
-        match lost.into_iter().flatten().min() {
-            Some(first) => !self.is_alone() && first > self.log.high_water(),
-            None => true,
-        }
+        self.first_blocking_entry().is_none_or(|first| !self.is_alone() && first > self.log.high_water())
     }
 
     /// Returns the highest generation that this replica accepts now.

@@ -127,10 +127,7 @@ impl Replica {
 
     /// Enters the leader state. The caller must append an entry of the new generation at once.
     pub(super) fn begin_leading(&mut self, clock: Clock, votes: &Votes, effects: &mut Effects) {
-        assert!(
-            !self.log.is_damaged() && !self.log.sessions().has_unknown(),
-            "a damaged replica does not lead"
-        );
+        assert!(self.log.first_unusable().is_none(), "a leader knows the effects of all its entries");
         let last = self.log.last().index;
         let progress = PerNode::new(self.membership.members(), |peer| {
             let mut progress = Progress::new(last, clock.now, votes.clock_report(peer.node));

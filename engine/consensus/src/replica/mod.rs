@@ -219,11 +219,11 @@ impl Replica {
             incidents: LazyBox::NONE,
         };
         replica.follow_configuration(clock.now);
-        if !replica.is_alone() || replica.log.is_damaged() {
-            replica.await_leader(clock); // a sole member need not wait for a leader
-        }
         if replica.is_alone() && replica.log.is_damaged() {
             replica.log.commit(replica.committed_alone());
+        }
+        if !replica.is_alone() || replica.log.first_unusable().is_some() {
+            replica.await_leader(clock); // a sole member need not wait for a leader
         }
         replica
     }

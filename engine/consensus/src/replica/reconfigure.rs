@@ -122,7 +122,9 @@ impl Replica {
         if leader.transfers.is_under_way() {
             return Err(ChangeRefused::Transferring); // the target could not be elected without the new entry
         }
-        if self.log.is_damaged() {
+        // A promotion neither loses an intact copy of a corrupt entry, nor adds a replica that needs one.
+        let only_promotes = || next.members() == now.members() && self.log.first_unusable().is_none();
+        if self.log.is_damaged() && !only_promotes() {
             return Err(ChangeRefused::Damaged);
         }
         if expect != at.index {

@@ -3,11 +3,16 @@
 //! The shard finds and reports the damage, and fetches the bytes. A repair is a log step with a ticket like any other.
 //! Entries count as undamaged when it is durable, and entries that were truncated meanwhile stay truncated.
 //!
+//! # Which corruption keeps a replica from leading
+//! A leader needs the effects of all its entries (sessions, fences, cursors, offsets), but not the bytes of committed
+//! ones. So a corrupt entry that is committed, has a known effect and was applied fails only the reads that reach it. The
+//! replica can still lead, and a trim or retention can remove the entry. [`Replica::first_blocking_entry`] owns this rule.
+//!
 //! # Denials: how a candidate with damaged entries becomes leader
-//! Damaged entries at or below the high-water mark are committed, so the replica waits for their bytes. Damaged entries
-//! above it may be in no other log. Then no peer can supply them, and a replica with a shorter log does not get this
+//! A replica waits for the bytes of a blocking entry at or below the high-water mark, because that is committed. Damaged
+//! entries above it may be in no other log. Then no peer can supply them, and a replica with a shorter log does not get this
 //! replica's vote. So a damaged replica campaigns too, one election time-out later than the others. Once elected, it
-//! leads only when its log has no damage. Either the bytes are repaired, or so many voters deny the entry that no
+//! leads only when no entry blocks it. Either the bytes are repaired, or so many voters deny the entry that no
 //! majority can ever have held it, and it is truncated ([`Replica::denied`]). If neither happens, the replica waits and
 //! campaigns again.
 //!
@@ -34,6 +39,26 @@ pub(super) struct DenialTally {
 }
 
 impl Replica {
+    /// Returns the first entry that keeps this replica from leading: the log [needs](crate::Log::first_unusable) it, or
+    /// it is corrupt and the state machine has yet to apply it.
+    pub fn first_blocking_entry(&self) -> Option<Index> {
+        let unapplied = self.log.damaged_from(self.log.damage().applied.next());
+        let unapplied = unapplied.filter(|_| self.environment.has_state_machine);
+        self.log.first_unusable().into_iter().chain(unapplied).min()
+    }
+
+    /// Records the last entry that the state machine has applied. Call it before [`crate::Input::Damaged`], and while the
+    /// log has damage. Otherwise the state machine is assumed to need every entry.
+    pub fn note_applied(&mut self, applied: Index) {
+        self.log.note_applied(applied);
+    }
+
+    /// Returns the last entry that a recovery would keep, or `None` if a committed entry blocks this replica.
+    pub fn recoverable_end(&self) -> Option<Position> {
+        let blocking = self.first_blocking_entry();
+        self.log.recoverable_end().filter(|end| blocking.is_none_or(|first| first > end.index))
+    }
+
     /// Marks entries as damaged. Entries that are not in the log are ignored.
     pub(super) fn damaged(&mut self, clock: Clock, range: DamagedRange, effects: &mut Effects) {
         let DamagedRange { first, last, generation } = range;
@@ -49,9 +74,10 @@ impl Replica {
         tidelog_types::Branch::LeaderDamaged.mark_if(self.is_leader());
         // A leader stays in office. It does not count itself for damaged entries, and fetches them from peers. A sole
         // member has no peer to fetch from.
-        if self.is_alone() || !matches!(self.state, RoleState::Leader(_)) {
-            self.step_down(clock, effects);
+        if self.is_leader() && !(self.is_alone() && self.first_blocking_entry().is_some()) {
+            return;
         }
+        self.step_down(clock, effects);
         if self.is_alone() {
             self.commit(self.committed_alone(), effects);
         }
@@ -135,12 +161,19 @@ impl Replica {
         Some(DamagedRange { first, last, generation })
     }
 
-    /// Returns the replicas to ask for the first damaged entry: the current members, then the voters at that entry,
+    /// Returns the damaged range whose fate matters most: the first one, unless only uncommitted entries block this
+    /// replica. Old corruption that nobody can repair must not hide a torn end, on which an election depends.
+    pub fn most_wanted_repair(&self) -> Option<DamagedRange> {
+        let uncommitted = self.first_blocking_entry().filter(|first| *first > self.log.high_water());
+        self.repair_wanted(uncommitted.unwrap_or(Index(1)))
+    }
+
+    /// Returns the replicas to ask for the [most wanted](Self::most_wanted_repair) entry: the current members, then the voters at that entry,
     /// whose denials count. Some of them may be gone and never answer.
     pub fn repair_sources(&self) -> Vec<Member> {
         let mut helpers: Vec<Member> = self.membership.members().collect();
         helpers.sort_unstable();
-        let first = self.repair_wanted(Index(1)).and_then(|lost| self.configuration_at(lost.first));
+        let first = self.most_wanted_repair().and_then(|lost| self.configuration_at(lost.first));
         for then in
             first.iter().flat_map(|(_, then)| then.voters().iter().filter_map(|node| then.member(*node)))
         {

@@ -3,9 +3,8 @@
 //! A damaged entry is known by its index and generation, which determine its bytes (invariant 3), so any peer that has
 //! it can supply it. Until then it is **present** where logs are compared (votes, log matching), because it may have
 //! counted towards a commit. It is **absent** where this replica needs the bytes: nothing at or after it is applied,
-//! and above the high-water mark it holds back the replica's confirmations, including a leader's own. A damaged replica
-//! does not begin to lead: it could not replicate the entries, and it may not know the sessions that they opened or
-//! used. `replica/repair.rs` describes how it can still become leader.
+//! and above the high-water mark it holds back the replica's confirmations, including a leader's own.
+//! `replica/repair.rs` describes which damage keeps a replica from leading.
 //!
 //! A *suspect* entry is damaged, and it cannot be told whether it was ever durable. This module does not know
 //! where the bytes come from; `replica/repair.rs` does.
@@ -49,6 +48,8 @@ pub(crate) struct Damage {
     /// The first suspect entry of the write that was torn when the previous run ended. Nothing after it was ever proven
     /// durable.
     pub(crate) torn: Option<Index>,
+    /// A lower bound of the last entry that the state machine has applied. Only a log with damage needs it.
+    pub(crate) applied: Index,
 }
 
 impl ConstDefault for Damage {
@@ -59,6 +60,7 @@ impl ConstDefault for Damage {
         repairs: VecDeque::new(),
         since: None,
         torn: None,
+        applied: Index::ZERO,
     };
 }
 

@@ -281,10 +281,17 @@ impl Log {
             || self.configurations.unknown_from(Index(1)).is_some_and(is_removed)
     }
 
-    /// Returns the first entry that keeps the replica from leading, because it is damaged or its effect is unknown.
+    /// Returns the first entry that the protocol cannot do without: its effect is unknown, or it is corrupt and may still
+    /// have to be replicated in order to commit. A committed entry with a known effect is needed only by its readers.
     pub fn first_unusable(&self) -> Option<Index> {
         let configuration = self.configurations.unknown_from(self.configured_at().index.next());
-        [self.damaged_from(Index(1)), self.unknown_from(Index(1)), configuration].into_iter().flatten().min()
+        // A leader must also know the offset that follows its last entry.
+        let end = if self.next_offset().is_some() { self.last().index.next() } else { self.last().index };
+        let needed_from = self.high_water.next().min(end);
+        [self.damaged_from(needed_from), self.unknown_from(Index(1)), configuration]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the last entry that a recovery from a lost quorum would keep, or `None` if it would have to drop entries
@@ -567,6 +574,11 @@ impl Log {
     /// Records that the bytes of the entries from `first` to `last` are lost.
     pub(crate) fn mark_damaged(&mut self, first: Index, last: Index) {
         self.damage.insert(first, last);
+    }
+
+    /// Records that the state machine no longer needs the bytes of the entries up to `applied`.
+    pub(crate) fn note_applied(&mut self, applied: Index) {
+        self.damage.applied = applied;
     }
 
     /// Like `mark_damaged`, for entries that may never have been durable.
@@ -882,9 +894,15 @@ mod tests {
         log.mark_damaged(Index(3), Index(3));
         assert_eq!(log.recoverable_end(), Some(position(2)));
         log.commit(Index(3));
-        assert_eq!(log.recoverable_end(), None);
-        log.begin_repair(Ticket(5), Index(3), Index(3));
-        log.finish_repairs(Ticket(5));
+        assert_eq!(log.recoverable_end(), Some(position(3)), "its effect is known, so it keeps its place");
+        log.append_unknown(position(4), Index(4));
+        log.mark_damaged(Index(4), Index(4));
         assert_eq!(log.recoverable_end(), Some(position(3)));
+        log.commit(Index(4));
+        assert_eq!(log.recoverable_end(), None);
+        log.patch(&entry(4)).unwrap();
+        log.begin_repair(Ticket(5), Index(4), Index(4));
+        log.finish_repairs(Ticket(5));
+        assert_eq!(log.recoverable_end(), Some(position(4)));
     }
 }

@@ -23,9 +23,11 @@ fn campaign_of(plan: Plan, seeds: core::ops::Range<u64>) {
     if let Some(seed) = std::env::var("TIDELOG_TEST_SEED").ok().and_then(|seed| seed.parse().ok()) {
         return run(plan, seed, &mut Totals::default());
     }
-    // A large cluster with damage needs a whole round to meet the rare events that are counted below.
+    // A large cluster with damage needs a whole round to meet the rare events that are counted below. So do two
+    // replicas with short logs, which seldom need a base, because a corrupt entry with a known effect can be trimmed.
     let round = seeds.end - seeds.start;
-    let least = if damage && !short && voters + spares > 3 { round } else { 0 };
+    let has_rare_events = if short { voters < 3 } else { voters + spares > 3 };
+    let least = if damage && has_rare_events { round } else { 0 };
     let seeds = seeds.start..seeds.start + seed_count(round).max(least);
     let mut totals = Totals::default();
     let count = seeds.end - seeds.start;

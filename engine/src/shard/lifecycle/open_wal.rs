@@ -64,7 +64,11 @@ impl OpenWal {
         replicas: Replicas,
     ) -> OpenWal {
         let mut outbox = Outbox::default();
-        replicas.partitions.iter().filter(|(_, p)| p.is_damaged()).for_each(|(id, _)| outbox.damaged(id));
+        replicas
+            .partitions
+            .iter()
+            .filter(|(_, p)| p.is_damaged())
+            .for_each(|(id, _)| outbox.damaged_at_opening(id));
         OpenWal {
             cluster,
             initial_placement,

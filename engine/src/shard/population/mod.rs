@@ -321,7 +321,7 @@ impl OpenWal {
             partition.observe(clock.now, Observation::ChannelUp(peer.node));
         }
         if partition.is_damaged() {
-            self.outbox.damaged(id);
+            self.outbox.damaged_at_opening(id);
         }
         self.replicas.insert(id, partition);
     }

@@ -11,7 +11,7 @@ use crate::shard::lifecycle::recovery::{is_suspect, place, replica_config};
 use std::path::Path;
 use tidelog_consensus::{Observation, Replica, RestoredState, SnapshotMeta};
 use tidelog_io::{Completion, Foreground, Io};
-use tidelog_types::{Clock, PartitionId};
+use tidelog_types::{Clock, Index, PartitionId};
 use tidelog_wal::RecoveryReport;
 
 /// The parts of a shard from which its replicas are made.
@@ -110,7 +110,8 @@ pub(super) fn recall_snapshot(
         );
         Error::recovery(RecoveryReason::Snapshot, why)
     };
-    let is_needed = replica.log().first_unusable().is_some_and(|first| first <= covered.index);
+    let lost = [replica.log().damaged_from(Index(1)), replica.log().first_unusable()];
+    let is_needed = lost.into_iter().flatten().any(|first| first <= covered.index);
     let base = match base {
         Ok(base) => base,
         Err(fault) if is_needed => return Err(damaged(fault)),

@@ -2,6 +2,9 @@
 //!
 //! An opening reads the WAL behind its checkpoint again, so it may find the bytes that a passing fault has hidden. Most
 //! damage is repaired soon. But only checkpoints free space, so lasting damage is saved as a part of the replica's state.
+//!
+//! Only corruption that an opening has found causes this delay. A running replica knows the effects of an entry that
+//! becomes corrupt, and a checkpoint preserves them, whereas the next opening could no longer read them.
 
 use std::time::Duration;
 use tidelog_types::Monotonic;

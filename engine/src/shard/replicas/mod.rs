@@ -705,7 +705,8 @@ impl Replicas {
     /// A disk that is short of space does not wait for repairs, because those wait for the space that checkpoints free.
     #[inline]
     pub(super) fn may_save(&mut self, outbox: &Outbox, wal: &Wal, now: Monotonic) -> bool {
-        let awaits_repair = self.damage_delay.holds(now, outbox.has_damage() || !self.dormant.is_empty());
+        let awaits_repair =
+            self.damage_delay.holds(now, outbox.has_damage_from_opening() || !self.dormant.is_empty());
         (!awaits_repair || wal.is_short_of_space()) && !outbox.has_blocked()
     }
 

@@ -57,7 +57,7 @@ fn damage_delays_checkpoints_by_a_minute_and_outlives_them() {
     process.run_for(Duration::from_secs(1)).unwrap();
     process.crash(&world);
     let (path, at) = place(&world);
-    assert!(world.write_raw(1, path, at, b"T"));
+    assert!(world.flip(1, path, at - 1), "it hits the header, so the entry's effect is unknown");
 
     let mut process = open(&world);
     assert_eq!(load(&mut process, other), 0);
@@ -111,7 +111,7 @@ fn an_entry_that_was_unreadable_for_a_while_is_read_again_after_a_restart() {
         assert!(!is_back || world.write_raw(1, &path, at, &RECORD[..1]));
         let mut process = open(&world);
         assert_eq!(is_readable(&mut process), is_back);
-        assert_eq!(process.ask(append_of("more".into())).unwrap().is_ok(), is_back);
+        assert!(process.ask(append_of("more".into())).unwrap().is_ok());
     }
 }
 

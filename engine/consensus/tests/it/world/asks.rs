@@ -43,7 +43,7 @@ impl World {
         kept: &[u64],
     ) -> Option<Result<Position, NoRecovery>> {
         let replica = self.node(id).replica.as_ref()?;
-        let end = replica.log().recoverable_end().unwrap_or(replica.log().last());
+        let end = replica.recoverable_end().unwrap_or(replica.log().last());
         let prepared = tidelog_types::Generation(prepared);
         let kept: Vec<NodeId> = kept.iter().copied().map(NodeId).collect();
         self.input(id, &[], |replica, clock, effects| {
