@@ -43,6 +43,8 @@ enum SentRequest {
     Drain,
     /// A request to raise the feature level.
     Raise,
+    /// An operator's trim.
+    Trim,
     /// A command to the consistent core.
     Core,
     /// A lease request to the consistent core.
@@ -417,11 +419,13 @@ impl Client {
                 | SentRequest::Change
                 | SentRequest::Transfer(_)
                 | SentRequest::Drain
+                | SentRequest::Trim
                 | SentRequest::Core
                 | SentRequest::Lease(_),
                 Err(_),
             )
             | (SentRequest::Core, Ok(Reply::Appended { .. }))
+            | (SentRequest::Trim, Ok(Reply::Bounds(_)))
             | (SentRequest::Drain, Ok(Reply::Admin(AdminReply::Drained { .. })))
             | (SentRequest::Raise, Ok(Reply::Admin(AdminReply::Raised { .. })) | Err(_))
             | (

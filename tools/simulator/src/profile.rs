@@ -98,6 +98,7 @@ pub(crate) struct Profile {
     /// Whether batches and segments have half their usual size.
     halved: bool,
     cache_bytes: usize,
+    checkpoint_every: u64,
     spares: usize,
     pub(crate) in_flight_bytes: u64,
     pub(crate) uncommitted_entries: u64,
@@ -195,6 +196,7 @@ impl Profile {
             scrub_rate: random.between((16 << 20, 128 << 20)),
             // Half of the runs limit the rate. The limit matters, because peers lag by some hundred kilobytes.
             catch_up_rate: if random.coin() { random.between((4 << 20, 32 << 20)) } else { 0 },
+            checkpoint_every: CHECKPOINT_EVERY,
             scrub_every: Duration::from_millis(random.between((1_000, 8_000))),
             retention: Profile::draw_retention(random),
             // Long enough for crashes, checkpoints and passes to meet such a log.
@@ -436,6 +438,19 @@ impl Profile {
         self.partitions = shards.into();
     }
 
+    /// Scrubs the WAL every second, so that a running node soon finds corruption.
+    #[cfg(test)]
+    pub(crate) fn scrub_often(&mut self) {
+        self.scrub_every = Duration::from_secs(1);
+    }
+
+    /// Leaves old entries only in their batches. Otherwise a node could repair its peers from the tail cache, or know an
+    /// entry's effect from a periodic checkpoint.
+    #[cfg(test)]
+    pub(crate) fn keep_no_second_copies(&mut self) {
+        (self.cache_bytes, self.checkpoint_every) = (64 << 10, 64 << 20);
+    }
+
     /// Removes entries early, even if an absent replica lacks them.
     #[cfg(test)]
     pub(crate) fn leave_behind(&mut self) {
@@ -610,7 +625,7 @@ impl Profile {
         wal.write_interval = self.tuning.write_interval;
         wal.batch_target = self.tuning.batch_bytes_target;
         wal.in_flight = self.batches_in_flight;
-        wal.checkpoint_every = CHECKPOINT_EVERY;
+        wal.checkpoint_every = self.checkpoint_every;
         wal.budget = self.log_bytes_target;
         wal.spare_segments = self.spares;
         wal.marker_after = Duration::from_millis(5);

@@ -16,6 +16,8 @@
 //! exception is the end of a log that few nodes have ([`crate::tail`]). There the last batch is damaged while
 //! its node is down, and its footer stays readable. Each entry in it has a good copy elsewhere, or is on no
 //! other disk. In the second case all others can deny it.
+//!
+//! [`FaultAtlas::strike_every_copy`] is the one fault that cannot be repaired. Its caller must remove the entry from the log.
 
 mod files;
 
@@ -63,6 +65,14 @@ const ROTS: [(Rot, &str); 7] = [
     (Rot::Misdirected, "damage: misdirected write"),
     (Rot::SegmentHeader, "damage: segment header copy"),
 ];
+
+/// The part of a record that is corrupted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RecordPart {
+    #[cfg(test)]
+    Header,
+    Payload,
+}
 
 /// Special contents of a batch. They are rare, and each kind is repaired in its own way.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -249,6 +259,34 @@ impl FaultAtlas {
         true
     }
 
+    /// Corrupts an entry on every disk that keeps it, or on none. Each copy must lie in a proven batch and in no sorted
+    /// file. Returns the nodes that were hit.
+    pub(crate) fn strike_every_copy(
+        &mut self,
+        world: &World,
+        checkers: &Checkers,
+        (partition, index): (u64, u64),
+        part: RecordPart,
+    ) -> Option<Vec<u64>> {
+        self.forget(checkers);
+        let mut targets = Vec::new();
+        for (shard, disk) in checkers.disks() {
+            let log = disk.log(partition);
+            let Some(entry) = log.entry(index).filter(|_| index >= log.low_water) else { continue };
+            let at = disk.places().iter().position(|place| place.lsn == entry.batch)?;
+            let is_sorted = disk.sorted.holding((partition, index, entry.hash)).next().is_some();
+            if is_sorted || !self.may_strike_batch(disk, shard, at) {
+                return None;
+            }
+            targets.push((shard, entry.batch, byte_of(world, shard, entry.batch, (partition, index), part)?));
+        }
+        for (shard, batch, (path, offset)) in &targets {
+            self.struck |= world.flip(shard.0, path, *offset);
+            self.bad.entry(*shard).or_default().insert(*batch);
+        }
+        Some(targets.iter().map(|(shard, ..)| shard.0).collect())
+    }
+
     /// Records a batch that a script damaged itself.
     #[cfg(test)]
     pub(crate) fn note(&mut self, shard: ShardOf, batch: u64) {
@@ -366,8 +404,15 @@ impl FaultAtlas {
         })
     }
 
-    /// Whether the batch may be lost: it is proven, its neighbours keep its spans, and other nodes have its entries.
+    /// Whether the batch may be lost, and other nodes have its entries.
     fn may_strike(&self, checkers: &Checkers, disk: &DiskChecker, shard: ShardOf, at: usize) -> bool {
+        let is_hit = |_, entry: &StoredEntry| entry.batch == disk.places()[at].lsn;
+        self.may_strike_batch(disk, shard, at)
+            && self.is_repairable_from_peers(checkers, shard, is_hit, false)
+    }
+
+    /// Whether the WAL opens without the batch: it is proven, and its neighbours keep its spans.
+    fn may_strike_batch(&self, disk: &DiskChecker, shard: ShardOf, at: usize) -> bool {
         let places = disk.places();
         let (Some(place), Some(next)) = (places.get(at), places.get(at + 1)) else { return false };
         let before = at.checked_sub(1).and_then(|at| places.get(at));
@@ -379,7 +424,6 @@ impl FaultAtlas {
             && !touched(place)
             && !touched(next)
             && !before.is_some_and(touched)
-            && self.is_repairable_from_peers(checkers, shard, |_, entry| entry.batch == place.lsn, false)
     }
 
     /// Whether each live entry that `is_hit` has a good copy on another disk or, with `may_be_alone`, is on no other disk.
@@ -457,6 +501,34 @@ impl FaultAtlas {
         };
         self.bad.entry(shard).or_default().insert(place.lsn);
         done.then_some(())
+    }
+}
+
+/// Returns the file and the offset of a byte of an entry in the batch at `batch`, or `None` if the entry has no such part.
+fn byte_of(
+    world: &World,
+    shard: ShardOf,
+    batch: u64,
+    entry: (u64, u64),
+    part: RecordPart,
+) -> Option<(String, u64)> {
+    let (path, base) = file(world, shard, batch)?;
+    let bytes = world.durable_contents(shard.0, &path)?;
+    let records = platter::items_at(&bytes).into_iter().find_map(|(_, item)| match item {
+        platter::Item::Batch(found) if found.lsn == batch => Some(found.records),
+        _ => None,
+    })?;
+    let is_entry =
+        |it: &platter::Record| it.kind < platter::kind::ENTRIES && (it.partition, it.index) == entry;
+    let before = &records[..records.iter().position(is_entry)?];
+    let start = batch - base + BATCH_HEAD + before.iter().map(|record| record.bytes).sum::<u64>();
+    // A record has the length of its payload at offset 8. Any flag at offset 14 announces an extension.
+    let header = bytes.get(usize::try_from(start).ok()?..)?.first_chunk::<64>()?;
+    match part {
+        #[cfg(test)]
+        RecordPart::Header => Some((path, start + 40)),
+        RecordPart::Payload if header[8..12] == [0; 4] => None,
+        RecordPart::Payload => Some((path, start + if header[14] == 0 { 64 } else { 128 })),
     }
 }
 

@@ -5,6 +5,7 @@ mod addresses;
 mod ambush;
 mod calm;
 mod consistent_core;
+mod every_copy;
 mod focus;
 mod hostile;
 mod identity;
@@ -331,6 +332,7 @@ impl Run {
             self.lose_a_majority()?;
             self.run_hostile_phase()?;
             if self.outlived.runs == 0 {
+                self.sometimes(seconds, Run::corrupt_every_copy)?;
                 self.converge()?;
             }
         }

@@ -216,6 +216,11 @@ impl Workload {
         self.operate(|client| client.command_core(command));
     }
 
+    /// A client requests a forced trim.
+    pub(crate) fn trim(&mut self, partition: u64, before: u64) {
+        self.operate(|client| client.trim(partition, before));
+    }
+
     /// A client says that the majority of a partition is lost, and asks for a step of its recovery.
     pub(crate) fn recover(&mut self, step: tidelog_net::ClientRequest) {
         self.operate(|client| client.recover(step));

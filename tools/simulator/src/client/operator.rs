@@ -2,10 +2,11 @@
 
 use super::{Client, SentRequest};
 use std::net::SocketAddr;
+use tidelog::internal::request::{Operation, Request};
 use tidelog_metadata::Command;
 use tidelog_net::ClientRequest;
 use tidelog_sim::Random;
-use tidelog_types::{Index, NodeId, PartitionId};
+use tidelog_types::{Authority, Index, NodeId, Offset, PartitionId};
 
 impl Client {
     /// Asks a node to raise the feature level to the one that its program supports.
@@ -38,6 +39,13 @@ impl Client {
         let (partition, expect) = (PartitionId(partition), Index(expect));
         let request = ClientRequest::change_members(partition, expect, nodes(voters), nodes(learners));
         self.submit(request.forced(), SentRequest::Change);
+    }
+
+    /// Requests a forced trim.
+    pub(crate) fn trim(&mut self, partition: u64, before: u64) {
+        let operation = Operation::Trim { before: Offset(before).into(), by: Authority::Force };
+        let request = Request::operate(PartitionId(partition), operation);
+        self.submit(ClientRequest::new(request), SentRequest::Trim);
     }
 
     /// Asks for a step of a recovery.

@@ -12,6 +12,7 @@ mod addresses;
 mod behind;
 mod copies;
 mod core_failures;
+mod corruption;
 mod healing;
 mod keys;
 mod leases;
@@ -136,7 +137,7 @@ impl Scenario {
                 run.stop_all()?;
             }
             // A kill can tear a write, and the node may have stopped before it fetched these entries again.
-            let mut torn = Vec::new();
+            let mut torn = run.lost.clone();
             for ((node, _), disk) in run.checkers.disks() {
                 for (partition, log) in disk.logs() {
                     torn.extend(log.lost().map(|index| (node, partition, index)));
