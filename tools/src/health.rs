@@ -8,6 +8,7 @@ use crate::roll_call::NodeLine;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::status::{NodeStatus, PartitionStatus, ReplicaRole, Symptom, SymptomKind};
+use tidelog_net::client::admin::{PartitionPlan, RecoveryOutlook};
 use tidelog_types::{NodeId, PartitionId, is_before_recovery};
 
 /// The most partitions that a finding names.
@@ -64,6 +65,13 @@ fn advice(kind: &str) -> &'static str {
         "unavailable" => {
             "Bring the missing nodes back. If they are lost for good, run `tidelog recover plan`."
         }
+        "torn_entries" => {
+            "Start all nodes. Then run `tidelog recover plan`, and the command in its last line."
+        }
+        "corrupt_entries" => {
+            "Start a node that has an intact copy. Otherwise restore a backup with `tidelog restore`."
+        }
+        "awaiting_repair" => "Start all nodes, and check again after ten election timeouts.",
         "node_down" => {
             "Start it, or restart it if it hangs. If it is lost for good, run `tidelog member replace` or `tidelog member remove`."
         }
@@ -126,6 +134,9 @@ impl Health {
         let weak = Vec::from_iter(served.iter().copied().filter(|it| it.is_under_replicated()));
         let partitions = view.partitions.len() + view.unseen();
         let mut findings = Vec::from_iter(view.two_logs());
+        let blocked = view.blocked_by_entries();
+        let is_blocked = !blocked.is_empty();
+        findings.extend(blocked);
         if served.len() < partitions {
             let waits = view.up.values().flat_map(|node| &node.waits);
             let waited = waits
@@ -137,7 +148,9 @@ impl Health {
             let text = name(partitions - served.len(), &unserved, "without a leader and a working majority")
                 + &blame(if all_answer { "unable to take appends" } else { "missing" }, &nodes);
             let found = Finding::new(Severity::Error, "unavailable", nodes, text, waited.unwrap_or(0));
-            let advice = if all_answer {
+            let advice = if all_answer && is_blocked {
+                "The findings above name the cause."
+            } else if all_answer {
                 "These nodes answer, so do not recover. The other findings say what they lack."
             } else {
                 found.advice
@@ -290,6 +303,8 @@ struct PartitionHealth<'a> {
     status: &'a PartitionStatus,
     /// The voters that answer and can write. If there is a leader, they are also in sync with it.
     working: Vec<NodeId>,
+    /// The voters that would be working, if they had no corrupt entries. These entries fail only the reads that reach them.
+    corrupt: Vec<NodeId>,
     /// The voters that lack the state of the partition's state machine.
     stateless: Vec<NodeId>,
 }
@@ -309,8 +324,12 @@ impl PartitionHealth<'_> {
     }
 
     fn is_served(&self, without: &[NodeId]) -> bool {
-        let has_majority =
-            |voters: &[NodeId]| voters.is_empty() || self.working_among(voters, without) > voters.len() / 2;
+        // A replica with corrupt entries cannot stand in for a node that may have the intact copy.
+        let corrupt = if self.working_among(without, &[]) == 0 { self.corrupt.as_slice() } else { &[] };
+        let has_majority = |voters: &[NodeId]| {
+            let corrupt = corrupt.iter().filter(|node| voters.contains(node) && !without.contains(node));
+            voters.is_empty() || self.working_among(voters, without) + corrupt.count() > voters.len() / 2
+        };
         self.status.role == ReplicaRole::Leader
             && has_majority(&self.status.voters)
             && has_majority(&self.status.outgoing)
@@ -337,8 +356,11 @@ impl<'a> ClusterView<'a> {
             |status: &PartitionStatus| (status.role == ReplicaRole::Leader, status.generation, status.last);
         let unfit = BTreeSet::from_iter(
             view.replicas()
-                .filter(|(_, it)| it.damaged > 0 || it.excluded)
+                .filter(|(_, it)| it.damaged > 0 && it.damage.is_some() || it.excluded)
                 .map(|(node, it)| (node, it.partition)),
+        );
+        let damaged = BTreeSet::from_iter(
+            view.replicas().filter(|(_, it)| it.damaged > 0).map(|(node, it)| (node, it.partition)),
         );
         let lacking = BTreeSet::from_iter(
             view.replicas().filter(|(_, it)| it.lacks_state).map(|(node, it)| (node, it.partition)),
@@ -357,10 +379,13 @@ impl<'a> ClusterView<'a> {
                         && !unfit.contains(&(*node, status.partition))
                         && status.followers.iter().all(|follower| follower.node != *node || follower.in_sync)
                 };
-                let working = status.voters.iter().chain(&status.outgoing).copied().filter(works).collect();
+                let serving = status.voters.iter().chain(&status.outgoing).copied().filter(works);
+                let (corrupt, working) =
+                    serving.partition(|node| damaged.contains(&(*node, status.partition)));
                 let lacks = |node: &NodeId| lacking.contains(&(*node, status.partition));
                 let stateless = status.voters.iter().copied().filter(lacks).collect();
-                view.partitions.insert(status.partition, PartitionHealth { status, working, stateless });
+                view.partitions
+                    .insert(status.partition, PartitionHealth { status, working, corrupt, stateless });
             }
         }
         view
@@ -416,6 +441,39 @@ impl<'a> ClusterView<'a> {
             old.partition
         );
         Some(Finding::new(Severity::Error, "two_logs", [node], text, 0))
+    }
+
+    /// Finds the partitions that have no leader because of torn or corrupt entries, as `tidelog recover plan` does.
+    fn blocked_by_entries(&self) -> Vec<Finding> {
+        let plans = PartitionPlan::with_blocking_entries(self.up.values().copied());
+        let causes = [
+            (
+                RecoveryOutlook::Undecidable,
+                "torn_entries",
+                "stopped by a torn write that may have been committed, as after a power cut",
+            ),
+            (
+                RecoveryOutlook::Damaged,
+                "corrupt_entries",
+                "stopped by a committed entry that is corrupt on every replica",
+            ),
+            (
+                RecoveryOutlook::Waits,
+                "awaiting_repair",
+                "with torn or corrupt entries that the replicas may still repair",
+            ),
+        ];
+        let finding = |(outlook, kind, state): (RecoveryOutlook, &'static str, &str)| {
+            let ids = plans.iter().filter(|it| it.outcome == outlook).map(|it| PartitionId(it.partition));
+            let ids = BTreeSet::from_iter(ids);
+            let known = Vec::from_iter(ids.iter().filter_map(|id| self.partitions.get(id)));
+            let affected =
+                self.replicas().filter(|(_, it)| it.damage.is_some() && ids.contains(&it.partition));
+            let nodes = BTreeSet::from_iter(affected.map(|(node, _)| node));
+            let text = name(known.len(), &known, state) + &blame("affected", &nodes);
+            (!known.is_empty()).then(|| Finding::new(Severity::Error, kind, nodes, text, 0))
+        };
+        causes.into_iter().filter_map(finding).collect()
     }
 
     /// Finds the partitions that have too few copies of their state, because voters lack it.
@@ -474,6 +532,11 @@ impl<'a> ClusterView<'a> {
                 other => other == kind.name() && known.nodes == nodes,
             };
             if peer.is_some() && findings.iter().any(explains) {
+                continue;
+            }
+            // A torn write is no reason to suspect the disk.
+            let is_torn = |known: &Finding| known.kind == "torn_entries" && known.nodes.contains(&node);
+            if *kind == SymptomKind::Damage && findings.iter().any(is_torn) {
                 continue;
             }
             let severity = match kind {
@@ -548,8 +611,8 @@ fn can_write(node: &NodeStatus) -> bool {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use tidelog::status::FollowerStatus;
-    use tidelog_types::{Generation, filled};
+    use tidelog::status::{DamageStatus, FollowerStatus};
+    use tidelog_types::{Generation, Index, filled};
 
     /// Four nodes. The nodes 1 to 3 have the core and one partition, and node 1 leads both.
     pub(crate) fn cluster() -> Vec<NodeLine> {
@@ -645,6 +708,36 @@ pub(crate) mod tests {
         let found = &Health::of(&lines).findings[0];
         assert!(found.text.ends_with("unable to take appends: nodes 1, 2, 3"), "{found}");
         assert!(found.advice.contains("do not recover"));
+    }
+
+    /// Regression: health said "do not recover" and "check the disk", although only a recovery helps.
+    #[test]
+    fn entry_that_is_torn_on_a_majority_is_named_as_the_cause() {
+        let mut lines = cluster();
+        lines[0].status.partitions[0].role = ReplicaRole::Follower;
+        for line in &mut lines[..2] {
+            let damage = filled!(DamageStatus { index: Index(1), generation_before: Some(Generation(0)) });
+            let replica = &mut line.status.partitions[0];
+            (replica.last, replica.damaged, replica.damage) = (Index(1), 1, Some(damage));
+            suffer(line, SymptomKind::Damage, None);
+        }
+        assert_eq!(found(&lines)[0], "awaiting_repair nodes 1, 2");
+        lines[..3].iter_mut().for_each(|line| line.status.partitions[0].leaderless = true);
+        assert_eq!(found(&lines), ["torn_entries nodes 1, 2", "unavailable nodes 1, 2"]);
+        let text = Health::of(&lines).lines(8).concat();
+        assert!(
+            text.contains("(orders/0)") && text.contains("recover plan") && !text.contains("not recover")
+        );
+    }
+
+    #[test]
+    fn partition_whose_replicas_share_a_corrupt_record_is_served_and_allows_a_rolling_restart() {
+        let mut lines = cluster();
+        lines[..3].iter_mut().for_each(|line| line.status.partitions[0].damaged = 1);
+        let health = Health::of(&lines);
+        assert!(health.serves() && !health.healthy);
+        assert_eq!(obstacle_to_stop(&lines, &[NodeId(2)]), None);
+        assert!(obstacle_to_stop(&lines, &[NodeId(2), NodeId(3)]).is_some());
     }
 
     #[test]

@@ -19,6 +19,8 @@ use tidelog_types::{Address, NodeId, PartitionId, filled};
 pub(crate) const QUICK: Duration = Duration::from_secs(1);
 /// How long it has where a slow node must not pass for one that is down.
 pub(crate) const PATIENT: Duration = Duration::from_secs(4);
+/// How long it has where a slow node must not pass for one that is lost for good.
+const PERSISTENT: Duration = Duration::from_secs(15);
 /// The interval between checks for newly reported nodes.
 const LOOK: Duration = Duration::from_millis(20);
 
@@ -85,6 +87,19 @@ pub(crate) fn nodes_of(client: &Client, given: &[Address]) -> Result<Vec<NodeSta
 /// Returns the lines of the given nodes in that order, followed by those of the nodes that the cluster names.
 pub(crate) fn ask_all(client: &Client, given: &[Address]) -> Result<Vec<NodeLine>, Failure> {
     ask_within(client, given, QUICK)
+}
+
+/// Like [`ask_all`], but asks again with a long timeout unless the silent nodes look down to the other nodes too.
+pub(crate) fn ask_persistently(client: &Client, given: &[Address]) -> Result<Vec<NodeLine>, Failure> {
+    let lines = ask_all(client, given)?;
+    if may_have_slow_nodes(&lines) { ask_within(client, given, PERSISTENT) } else { Ok(lines) }
+}
+
+/// Whether no node has answered, or one that has answered is connected to a node that has not.
+fn may_have_slow_nodes(lines: &[NodeLine]) -> bool {
+    let answered = Vec::from_iter(lines.iter().filter(|line| line.reachable).map(|line| &line.status));
+    let mut connected = answered.iter().flat_map(|status| &status.connected);
+    answered.is_empty() || connected.any(|peer| answered.iter().all(|status| status.node != *peer))
 }
 
 fn ask_within(client: &Client, given: &[Address], timeout: Duration) -> Result<Vec<NodeLine>, Failure> {
@@ -230,6 +245,15 @@ mod tests {
         let partitions = vec![filled!(PartitionStatus { partition: PartitionId::CORE, last, voters })];
         let status = filled!(NodeStatus { node: NodeId(node), cluster: "c".into(), partitions });
         NodeLine { reachable: !members.is_empty(), status, ..NodeLine::default() }
+    }
+
+    /// Regression: `recover plan` advised giving up nodes that were only busy.
+    #[test]
+    fn silent_node_that_a_peer_still_hears_is_asked_again() {
+        let mut lines = [line(1, 1, &[1, 2]), line(2, 1, &[])];
+        assert!(!may_have_slow_nodes(&lines) && may_have_slow_nodes(&lines[1..]));
+        lines[0].status.connected.push(NodeId(2));
+        assert!(may_have_slow_nodes(&lines));
     }
 
     /// Regression: `cluster raise` waited for an initial member that had been removed.

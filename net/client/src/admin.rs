@@ -22,12 +22,13 @@
 mod members;
 mod plan;
 mod recovery;
+mod replicas;
 mod survey;
 #[cfg(test)]
 mod tests;
 
 pub use members::{ChangeProgress, DrainProgress, Removal};
-pub use plan::{Consent, DamagedEntry, Orphan, PartitionPlan, RecoveryOutlook, RecoveryPlan};
+pub use plan::{Consent, DamagedEntry, GivenUpEntries, Orphan, PartitionPlan, RecoveryOutlook, RecoveryPlan};
 pub use recovery::{Recovery, RecoveryStep};
 pub use survey::Survey;
 

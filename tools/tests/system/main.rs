@@ -29,6 +29,7 @@ mod lost_quorum;
 mod members;
 mod newcomers;
 mod pages;
+mod power_cut;
 mod reads;
 mod restarts;
 mod rig;

@@ -41,6 +41,10 @@ use tidelog_types::{Clock, Generation, NodeId, Position, is_before_recovery};
 /// The number of generations that a recovery skips, so that the lost replicas cannot catch up by their own elections.
 pub const GENERATIONS_LEFT_OUT: u64 = Generation::ERA;
 
+/// The number of election timeouts for which a chosen replica with a torn end waits for the next step of its recovery,
+/// before it campaigns again.
+const PREPARED_TIMEOUTS: u32 = 10;
+
 /// The reason why a replica refuses a recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NoRecovery {
@@ -102,6 +106,10 @@ impl Replica {
         if next > self.generation || (next == self.generation && self.vote.is_none() && vote.is_some()) {
             self.vote = None;
             self.save_hard_state(clock, next, vote, effects);
+            if vote.is_none() && self.log.first_unusable().is_some() {
+                // A replica with a torn end wins its elections, and each would overtake the prepared generation.
+                self.timer.expire_at(clock.now.after(self.config.election_timeout * PREPARED_TIMEOUTS));
+            }
         }
         Ok(self.generation >= generation && self.tickets.is_durable(self.hard_state_ticket))
     }
@@ -120,7 +128,7 @@ impl Replica {
     }
 
     /// Makes this replica the only voter, because an operator knows that the majority is lost. `end` is the
-    /// [end](crate::Log::recoverable_end) for which the operator chose this replica, and `prepared` is the generation that
+    /// [end](Self::recoverable_end) for which the operator chose this replica, and `prepared` is the generation that
     /// all have persisted. The members in `kept` stay as learners; their logs must not be newer.
     ///
     /// Returns the position of the new configuration entry. The partition is available again when that entry is
@@ -138,7 +146,7 @@ impl Replica {
     ) -> Result<Position, NoRecovery> {
         let generation = Generation(prepared.0.saturating_add(GENERATIONS_LEFT_OUT));
         self.may_recover(clock, generation)?;
-        let kept_to = self.log.recoverable_end().ok_or(NoRecovery::Damaged)?;
+        let kept_to = self.recoverable_end().ok_or(NoRecovery::Damaged)?;
         if kept_to != end || self.pending.has_base() {
             return Err(NoRecovery::Moved(kept_to));
         }

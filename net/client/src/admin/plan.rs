@@ -4,6 +4,7 @@
 //! A replica may have been removed while its node was down, and may name voters that left long ago. So the members are
 //! taken from the partition map, where that is newer than every log. This module does no I/O.
 
+use super::replicas::ReplicaIndex;
 use super::{Nodes, Recovery, RecoveryError, Survey, names, numbers};
 use crate::placement::PartitionView;
 use crate::status::{NodeStatus, PartitionStatus};
@@ -43,6 +44,35 @@ pub struct DamagedEntry {
     pub index: u64,
     /// The entry's generation.
     pub generation: u64,
+}
+
+/// The entries of the surviving logs that a recovery gives up.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+#[non_exhaustive]
+pub struct GivenUpEntries {
+    /// The index of the first entry.
+    pub first: u64,
+    /// The index of the last entry.
+    pub last: u64,
+    /// Whether a surviving node knows that some of them were committed. Otherwise they may still have been committed and
+    /// acknowledged, without any survivor knowing it.
+    pub known_committed: bool,
+}
+
+impl GivenUpEntries {
+    /// Returns the entries that are given up if the log ends with `kept`. A tail that is older than `kept` does not
+    /// count, because it was never committed, and any leader would truncate it.
+    fn of(replicas: &[(u64, &PartitionStatus)], kept: Position, committed_to: u64) -> Option<GivenUpEntries> {
+        let (mut first, mut last) = (kept.index.next().get(), committed_to);
+        for (_, newer) in replicas.iter().filter(|(_, p)| end(p) > kept) {
+            last = last.max(newer.last.get());
+            // A later generation may have reused indexes that the chosen log keeps.
+            let torn = newer.damage.as_ref().filter(|damage| damage.generation > kept.generation);
+            first = torn.map_or(first, |damage| first.min(damage.index.get()));
+        }
+        let known_committed = committed_to > kept.index.get();
+        (first <= last).then_some(GivenUpEntries { first, last, known_committed })
+    }
 }
 
 /// A partition that has replicas, and that the catalog does not know: the core has lost the creation of its log. Its
@@ -116,6 +146,9 @@ pub struct PartitionPlan {
     /// The highest index known to be committed. Entries up to it are kept, as far as the chosen log reaches. Later
     /// entries may have been committed without any survivor knowing it.
     pub committed_to: u64,
+    /// The entries that the recovery gives up, as far as the nodes that answer know them. Missing voters may have more.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub given_up: Option<GivenUpEntries>,
     /// Whether the partition feeds a state machine, and neither a survivor nor the chosen log can give its state.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub loses_state: bool,
@@ -135,12 +168,6 @@ pub struct PartitionPlan {
     /// Nodes that have other committed entries than their leader.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     pub contradicted: Nodes,
-}
-
-/// The replicas of a partition that take part in it, by node.
-pub(super) fn replicas_of(partition: u64, nodes: &[NodeStatus]) -> Vec<(u64, &PartitionStatus)> {
-    let is_it = |p: &&PartitionStatus| p.partition.get() == partition && !p.excluded;
-    nodes.iter().filter_map(|node| Some((node.node.get(), node.partitions.iter().find(is_it)?))).collect()
 }
 
 /// The end of a replica's log. The newer log has the higher position.
@@ -199,28 +226,39 @@ fn is_blocked(members: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -
 }
 
 /// Returns the nodes whose replicas date from before a recovery of the partition.
-fn left_behind(partition: u64, nodes: &[NodeStatus]) -> Nodes {
-    let of = |node: &NodeStatus| {
-        let replica = node.partitions.iter().find(|p| p.partition.get() == partition)?;
+fn left_behind(replicas: &[(u64, &PartitionStatus)]) -> Nodes {
+    let of = |&(node, replica): &(u64, &PartitionStatus)| {
         let reached =
             if replica.role == ReplicaRole::Leader { replica.generation } else { replica.last_generation };
-        Some((node.node.get(), reached, replica.generation))
+        (node, reached, replica.generation)
     };
-    let replicas: Vec<_> = nodes.iter().filter_map(of).collect();
+    let replicas: Vec<_> = replicas.iter().map(of).collect();
     let newest = replicas.iter().map(|(_, reached, _)| *reached).max().unwrap_or_default();
     let behind = replicas.iter().filter(|(.., at)| is_before_recovery(*at, newest));
     behind.map(|(node, ..)| *node).collect()
 }
 
 impl PartitionPlan {
+    /// Returns the partitions in which a torn or corrupt entry keeps a replica from leading, judged by these statuses
+    /// alone. This is for monitoring. A recovery needs a [`RecoveryPlan`], which also consults the partition map.
+    pub fn with_blocking_entries<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Vec<PartitionPlan> {
+        let nodes = ReplicaIndex::new(nodes);
+        let is_affected = |partition: &u64| nodes.all(*partition).iter().any(|(_, p)| p.damage.is_some());
+        nodes.partitions().filter(is_affected).map(|id| PartitionPlan::new(id, &nodes, None)).collect()
+    }
+
     /// Compares the replicas of a partition. `mapped` is the partition in the newest map.
-    pub(super) fn new(partition: u64, nodes: &[NodeStatus], mapped: Option<&PartitionView>) -> PartitionPlan {
-        let replicas = replicas_of(partition, nodes);
+    pub(super) fn new(
+        partition: u64,
+        nodes: &ReplicaIndex<'_>,
+        mapped: Option<&PartitionView>,
+    ) -> PartitionPlan {
+        let replicas = nodes.of(partition);
         // A replica that continues alone leads once its new configuration is durable.
         let settled = |p: &PartitionStatus| p.voters.len() > 1 || p.high_water >= p.configuration;
         let leads = |p: &PartitionStatus| p.role == ReplicaRole::Leader && settled(p);
         // A leader of replicas from before a recovery does not count, even if the recovered log has no leader.
-        let left_behind = left_behind(partition, nodes);
+        let left_behind = left_behind(nodes.all(partition));
         let leaders = replicas.iter().filter(|(node, p)| leads(p) && !left_behind.contains(node));
         let leader = leaders.max_by_key(|(_, p)| p.generation).copied();
         let newest = leader.or_else(|| replicas.iter().max_by_key(|(_, p)| end(p)).copied());
@@ -258,7 +296,7 @@ impl PartitionPlan {
                     keeps_state(p, &replicas),
                     keeps(p),
                     !p.lacks_state,
-                    p.damage.is_none(),
+                    p.damage.is_none() && p.damaged == 0,
                     members.voters.contains(&NodeId(*node)),
                 )
             })
@@ -282,10 +320,9 @@ impl PartitionPlan {
         });
         let voters = numbers(members.voters.iter().chain(&members.outgoing));
         let learners = numbers(&members.learners);
-        let is_core = nodes.iter().any(|node| node.core_partition == Some(PartitionId(partition)));
+        let is_core = nodes.is_core(partition);
         let is_alone =
             leader.is_some() && voters.len() == 1 && members.generation.get() > Generation::ERA && !is_core;
-        let answers = |learner: &u64| nodes.iter().any(|node| node.node.get() == *learner);
         let those = |is: &dyn Fn(&PartitionStatus) -> bool| {
             replicas.iter().filter(|(_, p)| is(p)).map(|(node, _)| *node).collect()
         };
@@ -295,7 +332,11 @@ impl PartitionPlan {
         PartitionPlan {
             partition,
             outcome,
-            unpromoted: learners.iter().copied().filter(|node| is_alone && answers(node)).collect(),
+            unpromoted: learners
+                .iter()
+                .copied()
+                .filter(|node| is_alone && nodes.has_answered(*node))
+                .collect(),
             missing: voters.iter().copied().filter(|node| !there(*node)).collect(),
             missing_learners: learners.iter().copied().filter(|node| !there(*node)).collect(),
             silent: Nodes::new(),
@@ -304,6 +345,8 @@ impl PartitionPlan {
             kept_to: kept.index.get(),
             kept_to_generation: kept.generation.get(),
             committed_to,
+            given_up: GivenUpEntries::of(&replicas, kept, committed_to)
+                .filter(|_| matches!(outcome, RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable)),
             loses_state: leader.is_none() && best.is_some_and(|(_, p)| !keeps_state(p, &replicas)),
             damaged,
             also_led_by: also.map(|(node, _)| *node),
@@ -359,7 +402,7 @@ pub struct Consent {
 /// The plan for the partitions of a cluster. [The module](super) has an example.
 #[derive(Clone, Debug)]
 pub struct RecoveryPlan {
-    /// A fingerprint of the chosen replicas, the entries that they keep, and the silent nodes.
+    /// A fingerprint of the chosen replicas, the entries that are kept and given up, and the silent nodes.
     pub id: String,
     /// The partitions, in ascending order.
     pub partitions: Vec<PartitionPlan>,
@@ -386,16 +429,18 @@ impl RecoveryPlan {
         }
         let mut orphans = orphans(&survey);
         orphans.retain(|orphan| wanted.contains(&orphan.partition));
-        let plan = |partition| PartitionPlan::new(partition, &survey.answered, survey.map.get(&partition));
+        let (nodes, serving) = (ReplicaIndex::new(&survey.answered), survey.serving());
+        let plan = |partition| PartitionPlan::new(partition, &nodes, survey.map.get(&partition));
         // Every node is a member of the core. A silent one may have a newer map than all others, or a replica that no map knows.
         let others = survey.core().map_or_else(|| survey.silent.clone(), |core| plan(core).absent());
         let mut partitions: Vec<PartitionPlan> = wanted.into_iter().map(plan).collect();
         let mut facts = Vec::new();
         for p in partitions.iter_mut().filter(|p| p.needs_all_nodes()) {
-            p.silent = survey.unheard(&(&p.absent() | &others));
+            p.silent = &(&p.absent() | &others) - &serving;
             facts.extend([p.partition, p.silent.len() as u64].iter().chain(&p.silent));
             if p.continues_alone() {
                 facts.extend([p.node.unwrap_or(0), p.kept_to, p.kept_to_generation, p.committed_to]);
+                facts.extend(p.given_up.map_or([0; 2], |entries| [entries.first, entries.last]));
             }
         }
         let facts: Vec<u8> = facts.into_iter().flat_map(u64::to_le_bytes).collect();
@@ -434,7 +479,10 @@ impl RecoveryPlan {
         }
         self.check_complete()?;
         if let Some(shown) = plan.as_ref().filter(|shown| **shown != self.id) {
-            let why = format!("the cluster has changed since the plan {shown} was made");
+            let mut why = format!("the cluster has changed since the plan {shown} was made");
+            if let Some(silent) = Some(&self.silent() - lost).filter(|silent| !silent.is_empty()) {
+                why += &format!(", and the nodes {} do not answer now", names(&silent));
+            }
             return Err(RecoveryError::new(why, "read the new plan with `tidelog recover plan`"));
         }
         for p in &self.partitions {

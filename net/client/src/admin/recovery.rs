@@ -10,7 +10,8 @@
 //!
 //! Each step follows from the present status of the nodes, so a lost request or answer only costs time. This module does no I/O.
 
-use super::plan::{end, has, keeps, replicas_of};
+use super::plan::{end, has, keeps};
+use super::replicas::ReplicaIndex;
 use super::{Nodes, PartitionPlan, RecoveryError, RecoveryOutlook, numbers};
 use crate::ClientRequest;
 use crate::status::{NodeStatus, PartitionStatus};
@@ -40,6 +41,10 @@ fn promise_above(generation: Generation) -> Generation {
     generation.plus_eras(2)
 }
 
+/// The number of generations by which a promise is raised after an election has overtaken it. Elections cannot reach it
+/// before the next request, and it stays in the era that the chosen replica has already persisted.
+const ELECTIONS_AHEAD: u64 = 64;
+
 /// The replica chosen to continue the partition. The choice is final: if its node stops answering, no second replica
 /// may continue as well.
 #[derive(Clone, Debug)]
@@ -56,8 +61,8 @@ struct ChosenReplica {
 
 impl ChosenReplica {
     /// The next step of a partition that has no leader.
-    fn next(&mut self, id: u64, nodes: &[NodeStatus]) -> Result<RecoveryStep, RecoveryError> {
-        let mut replicas = replicas_of(id, nodes);
+    fn next(&mut self, id: u64, nodes: &ReplicaIndex<'_>) -> Result<RecoveryStep, RecoveryError> {
+        let mut replicas = nodes.of(id);
         replicas.retain(|(node, _)| self.planned.contains_key(node));
         let find = |node: u64| replicas.iter().find(|(there, _)| *there == node).map(|(_, p)| *p);
         let wait =
@@ -85,19 +90,24 @@ impl ChosenReplica {
         }
         // A reachable majority keeps holding elections, which may overtake the chosen generation.
         let highest = replicas.iter().map(|(_, p)| p.generation).max().unwrap_or_default();
-        if self.promise == Generation::ZERO || highest > self.promise {
+        if self.promise == Generation::ZERO || is_before_recovery(self.promise, highest) {
             self.promise = promise_above(highest);
+        } else if highest > self.promise {
+            self.promise = Generation(highest.get().saturating_add(ELECTIONS_AHEAD));
         }
         let (partition, chosen, promise) = (PartitionId(id), NodeId(self.node), self.promise);
         let prepare = |node: u64| ClientRequest::prepare_recovery(partition, NodeId(node), promise, chosen);
-        if own.promised < promise {
+        // The chosen replica enters the new era first. Within that era all are asked at once, because with thousands of
+        // partitions the others would hold another election between two steps, every time.
+        if is_before_recovery(own.promised, promise) {
             return Ok(RecoveryStep::new(
                 format!("node {chosen} has yet to promise a generation"),
                 [prepare(self.node)],
             ));
         }
-        let is_ready =
-            |node: u64, p: &PartitionStatus| node == self.node || p.awaits_recovery && p.promised >= promise;
+        let is_ready = |node: u64, p: &PartitionStatus| {
+            (node == self.node || p.awaits_recovery) && p.promised >= promise
+        };
         let unprepared: Vec<_> =
             replicas.iter().filter(|(node, p)| !is_ready(*node, p)).map(|(node, _)| prepare(*node)).collect();
         if !unprepared.is_empty() {
@@ -135,8 +145,9 @@ pub struct Recovery {
 
 impl Recovery {
     pub(super) fn new(partitions: &[PartitionPlan], nodes: &[NodeStatus], lost: &Nodes) -> Recovery {
+        let index = ReplicaIndex::new(nodes);
         let task = |p: &PartitionPlan| {
-            let replicas = replicas_of(p.partition, nodes).into_iter();
+            let replicas = index.of(p.partition).into_iter();
             if !p.stranded.is_empty() {
                 let stranded = replicas.filter(|(node, _)| p.stranded.contains(node));
                 return Some(RecoveryTask::Release(
@@ -178,9 +189,9 @@ impl Recovery {
     /// # Errors
     /// If a log is not the one in the plan any more.
     pub fn next(&mut self, nodes: &[NodeStatus]) -> Result<Option<RecoveryStep>, RecoveryError> {
-        let (mut all, mut finished) = (None, Vec::new());
+        let (nodes, mut all, mut finished) = (ReplicaIndex::new(nodes), None, Vec::new());
         for (&id, task) in &mut self.tasks {
-            let Some(step) = task.next(id, nodes)? else {
+            let Some(step) = task.next(id, &nodes)? else {
                 finished.push(id);
                 continue;
             };
@@ -194,7 +205,7 @@ impl Recovery {
 }
 
 impl RecoveryTask {
-    fn next(&mut self, id: u64, nodes: &[NodeStatus]) -> Result<Option<RecoveryStep>, RecoveryError> {
+    fn next(&mut self, id: u64, nodes: &ReplicaIndex<'_>) -> Result<Option<RecoveryStep>, RecoveryError> {
         let now = PartitionPlan::new(id, nodes, None);
         match self {
             RecoveryTask::GoOn(chosen) if now.outcome != RecoveryOutlook::Works => {
@@ -208,7 +219,7 @@ impl RecoveryTask {
             }
             RecoveryTask::Finish(back) => Ok(finish(&now, nodes, back)),
             RecoveryTask::Release(promises) => {
-                for (node, replica) in replicas_of(id, nodes) {
+                for (node, replica) in nodes.of(id) {
                     if !replica.awaits_recovery && replica.promised == replica.generation {
                         promises.remove(&node);
                     }
@@ -227,10 +238,10 @@ impl RecoveryTask {
 }
 
 /// Returns the next step that adds the nodes `back` to a recovered partition, as far as its configuration has room.
-fn finish(now: &PartitionPlan, nodes: &[NodeStatus], back: &Nodes) -> Option<RecoveryStep> {
+fn finish(now: &PartitionPlan, nodes: &ReplicaIndex<'_>, back: &Nodes) -> Option<RecoveryStep> {
     let partition = PartitionId(now.partition);
     let leads = |(node, _): &(u64, _)| now.outcome == RecoveryOutlook::Works && now.node == Some(*node);
-    let Some((_, leader)) = replicas_of(now.partition, nodes).into_iter().find(leads) else {
+    let Some((_, leader)) = nodes.of(now.partition).into_iter().find(leads) else {
         return Some(RecoveryStep::new("no node that answers leads it", []));
     };
     if !leader.outgoing.is_empty() || leader.high_water < leader.configuration {
@@ -256,7 +267,7 @@ fn finish(now: &PartitionPlan, nodes: &[NodeStatus], back: &Nodes) -> Option<Rec
     if !stale.is_empty() {
         return Some(RecoveryStep::new("the other nodes have yet to learn that it went on", stale));
     }
-    let is_core = nodes.iter().any(|node| node.core_partition == Some(partition));
+    let is_core = nodes.is_core(now.partition);
     let room = if is_core { 0 } else { VOTERS_MAX.saturating_sub(voters.len()) };
     let promoted: Nodes = learners.intersection(back).copied().take(room).collect();
     if promoted.is_empty() {

@@ -66,13 +66,12 @@ impl Survey {
         partitions
     }
 
-    /// Returns the subset of `nodes` that may have unreported replicas. A serving node has reported all of its
-    /// replicas.
-    pub(super) fn unheard(&self, nodes: &Nodes) -> Nodes {
+    /// Returns the nodes that serve, and so have reported all of their replicas.
+    pub(super) fn serving(&self) -> Nodes {
         let serves = |node: &&NodeStatus| {
             node.waiting.is_empty() && node.has_all_shards() && !node.partitions.iter().any(|p| p.excluded)
         };
-        nodes - &self.answered.iter().filter(serves).map(|node| node.node.get()).collect()
+        self.answered.iter().filter(serves).map(|node| node.node.get()).collect()
     }
 
     /// Fails if there is a sign of a node that no answer names.

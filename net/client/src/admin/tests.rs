@@ -225,6 +225,43 @@ fn an_entry_that_nobody_has_or_can_deny_is_named() {
 }
 
 #[test]
+fn plan_names_the_given_up_entries_and_whether_one_is_known_to_be_committed() {
+    let voters = [1, 2, 3];
+    let given_up =
+        |nodes: &[NodeStatus]| found_among(nodes).given_up.map(|it| (it.first, it.last, it.known_committed));
+    let mut nodes = [torn(1, &voters), torn(2, &voters), survivor(3, &voters, 90)];
+    assert_eq!(given_up(&nodes), Some((91, 91, false)));
+
+    let id = plan_among(&nodes).id;
+    nodes[1].partitions[0].last = Index(95);
+    assert_eq!(given_up(&nodes), Some((91, 95, false)), "the entries after a torn one go with it");
+    assert_ne!(plan_among(&nodes).id, id, "the operator has not accepted these");
+
+    let committed = &mut nodes[1].partitions[0];
+    (committed.high_water, committed.damage.as_mut().unwrap().generation_before) = (Index(92), None);
+    assert_eq!(given_up(&nodes), Some((91, 95, true)));
+
+    let stale = node(2, Follower, (1, 99), 80, 0);
+    assert_eq!(given_up(&[survivor(1, &[1, 2, 3, 4, 5], 90), stale]), None, "no leader would keep that tail");
+}
+
+/// Regression: with many partitions an election came between any two steps, and each attempt skipped two more eras.
+#[test]
+fn recovery_ends_although_elections_overtake_its_generation() {
+    let voters = [1, 2, 3];
+    let mut nodes = [torn(1, &voters), torn(2, &voters), survivor(3, &voters, 90)];
+    let mut recovery = plan_among(&nodes).accept_losing([]).unwrap();
+    assert_eq!(recovery.next(&nodes).unwrap().unwrap().requests.len(), 1, "the chosen replica is first");
+    let overtaking = Generation(2).plus_eras(2).next();
+    for replica in nodes.iter_mut().map(|node| &mut node.partitions[0]) {
+        (replica.generation, replica.promised) = (overtaking, overtaking);
+    }
+    assert_eq!(recovery.next(&nodes).unwrap().unwrap().requests.len(), 3);
+    assert!(matches!(prepare(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { .. })));
+    assert!(nodes.iter().all(|node| node.partitions[0].promised.era() == overtaking.era()));
+}
+
+#[test]
 fn no_entry_is_given_up_while_the_partition_can_help_itself() {
     let voters = [1, 2, 3];
     let outcome = |others: &[NodeStatus]| found_among(&[&[torn(1, &voters)], others].concat()).outcome;

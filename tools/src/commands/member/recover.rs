@@ -9,13 +9,14 @@ use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer, count};
 use crate::progress::WaitIndicator;
-use crate::roll_call::ask_all;
+use crate::roll_call::ask_persistently;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_bench::clock;
 use tidelog_net::client::admin::{
-    Admin, Consent, DamagedEntry, Nodes, PartitionPlan, RecoveryError, RecoveryOutlook, RecoveryPlan, names,
+    Admin, Consent, DamagedEntry, GivenUpEntries, Nodes, PartitionPlan, RecoveryError, RecoveryOutlook,
+    RecoveryPlan, names,
 };
 use tidelog_types::{LogName, PartitionId};
 
@@ -31,7 +32,8 @@ const PLAN_EXAMPLES: &str = "Example:
 
 Start every node that can still run first, and give the addresses of all nodes. \
 A partition needs this only if a majority of its voters is lost for good, or if nobody has the bytes of an entry that may have \
-been committed. Nothing changes until `tidelog recover apply`. The last line is the command for this plan. \
+been committed, as after a power cut of all nodes. One plan covers all such partitions, and lists the entries that each gives up. \
+Nothing changes until `tidelog recover apply`. The last line is the command for this plan. \
 The plan also lists orphans: partitions whose creation a recovery of the consistent core has lost. They keep their records, and `tidelog recover name` makes them a log again. Exit code 1 if a partition does not work, has two logs, or has an unfinished recovery.";
 const APPLY_EXAMPLES: &str = "Example:
   tidelog recover apply --plan ID --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
@@ -182,8 +184,9 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     let consent = Consent { lost: args.lost.iter().copied().collect(), plan: shown };
     let mut recovery = plan.accept(&consent).map_err(refused)?;
     let (mut out, changed) = (Printer::new(), recovery.partitions());
-    let begins_in_damage =
-        |p: &&PartitionPlan| changed.contains(&p.partition) || p.is_beyond_recovery() || is_orphan(&plan, p);
+    let begins_in_damage = |p: &&PartitionPlan| {
+        changed.binary_search(&p.partition).is_ok() || p.is_beyond_recovery() || is_orphan(&plan, p)
+    };
     describe(&mut out, &args.of, (&plan, &found), plan.partitions.iter().filter(begins_in_damage))?;
     let mut wait = WaitIndicator::new();
     while !args.dry_run
@@ -254,7 +257,7 @@ fn name(NameArgs { name, new_name, partitions, cluster, output }: NameArgs) -> R
 /// Finds the nodes, and makes the plan.
 fn survey(args: &PlanArgs) -> Result<(Admin, RecoveryPlan, Names), Failure> {
     let client = super::MembersClient::connect(&args.cluster)?.client;
-    let lines = ask_all(&client, &args.cluster.cluster)?;
+    let lines = ask_persistently(&client, &args.cluster.cluster)?;
     let only = args.partition.map(|partition| args.log.id(&client, partition)).transpose()?;
     let replicas = lines.iter().flat_map(|line| line.partitions()).filter(|p| !p.log.is_empty());
     let replicas = replicas.filter(|p| only.is_none_or(|only| only == p.partition.get()));
@@ -281,14 +284,17 @@ fn refused(error: RecoveryError) -> Failure {
 }
 
 fn is_orphan(plan: &RecoveryPlan, partition: &PartitionPlan) -> bool {
-    plan.orphans.iter().any(|orphan| orphan.partition == partition.partition)
+    plan.orphans.binary_search_by_key(&partition.partition, |orphan| orphan.partition).is_ok()
 }
 
 /// Whether a partition has lost its majority, and has no other problem and no known loss.
 fn is_usual(p: &PartitionPlan) -> bool {
-    p.outcome == RecoveryOutlook::Recoverable
-        && p.kept_to >= p.committed_to
-        && p.damaged.is_none()
+    p.outcome == RecoveryOutlook::Recoverable && p.damaged.is_none() && has_no_known_loss(p)
+}
+
+/// Whether a partition keeps its state and all entries that are known to be committed, and has a single log.
+fn has_no_known_loss(p: &PartitionPlan) -> bool {
+    p.kept_to >= p.committed_to
         && !p.loses_state
         && p.also_led_by.is_none()
         && p.stranded.is_empty()
@@ -318,7 +324,42 @@ fn describe<'a>(
             "{more} can go on in the same way, and may lose acknowledged records: --verbose describes each"
         ))?;
     }
+    if let Some(total) = total_given_up(&plan.partitions) {
+        args.output.sum_up(total)?;
+    }
     Ok(args.output.sum_up(total(&plan.partitions))?)
+}
+
+/// Sums up the entries that the plan gives up, if there are any.
+fn total_given_up(partitions: &[PartitionPlan]) -> Option<String> {
+    let all = Vec::from_iter(partitions.iter().filter_map(|p| p.given_up));
+    let entries: u64 = all.iter().map(|it| it.last - it.first + 1).sum();
+    let committed = match all.iter().filter(|it| it.known_committed).count() as u64 {
+        0 => "None is known to be committed, but any of them may have been acknowledged".to_owned(),
+        some => format!("In {}, some are KNOWN TO BE COMMITTED", count(some, "partition")),
+    };
+    let partitions = count(all.len() as u64, "partition");
+    (entries > 0).then(|| format!("entries given up: {entries}, in {partitions}. {committed}"))
+}
+
+fn given_up_text(GivenUpEntries { first, last, known_committed, .. }: GivenUpEntries) -> String {
+    let entries = if first == last { format!("entry {first}") } else { format!("entries {first} to {last}") };
+    let committed =
+        if known_committed { "some are KNOWN TO BE COMMITTED" } else { "not known to be committed" };
+    format!("gives up {entries} ({committed})")
+}
+
+/// Returns one line for a partition whose only problem is a torn end. A power cut may leave thousands of them.
+fn torn_text(p: &PartitionPlan) -> Option<String> {
+    let is_only_torn = p.outcome == RecoveryOutlook::Undecidable
+        && has_no_known_loss(p)
+        && p.partition != PartitionId::CORE.get();
+    let given_up = given_up_text(p.given_up.filter(|_| is_only_torn)?);
+    let missing = match p.missing.is_empty() {
+        true => String::new(),
+        false => format!(", and later entries that only the nodes {} have", names(&p.missing)),
+    };
+    Some(format!("torn write: {given_up}{missing}. Node {} keeps the entries up to {}", p.node?, p.kept_to))
 }
 
 fn total(partitions: &[PartitionPlan]) -> String {
@@ -344,7 +385,8 @@ fn say(
         Output::Json => out.object(&RecoveryLine { partition, plan: &plan.id, name, orphan })?,
         Output::Text => {
             let (log, number) = name.map_or(("", 0), |name| (&name.log, name.number));
-            out.line(format!("{}: {}", named(id, log, number), text(partition)))?;
+            let short = torn_text(partition).filter(|_| !args.verbose && args.partition.is_none());
+            out.line(format!("{}: {}", named(id, log, number), short.unwrap_or_else(|| text(partition))))?;
             if orphan {
                 out.line(format!(
                     "  it is an orphan: the consistent core has lost its creation, so no log and no backup has it. Its records are kept: `tidelog recover name {log}` makes it a log again"
@@ -436,11 +478,8 @@ fn outcome_text(p: &PartitionPlan) -> String {
                     "\n  perhaps lost: records after that which only the nodes {missing} had, also if they were acknowledged; likewise trims, seals, cursors, settings and deletions"
                 );
             }
-            if let Some(DamagedEntry { index, .. }) =
-                p.damaged.as_ref().filter(|entry| entry.index > *kept_to)
-            {
-                text +=
-                    &format!("\n  dropped: entry {index} and all behind it. They may have been acknowledged");
+            if let Some(entries) = p.given_up {
+                text += &format!("\n  {}. They may have been acknowledged", given_up_text(entries));
             }
             if p.partition == PartitionId::CORE.get() {
                 text += "\n  warning: a revocation of a client or a removal of a node may be lost. Check `tidelog acl list` and `tidelog node list` afterwards";
@@ -471,6 +510,29 @@ fn outcome_text(p: &PartitionPlan) -> String {
 mod tests {
     use super::*;
     use tidelog_types::filled;
+
+    #[test]
+    fn torn_partition_takes_one_line_unless_it_gives_up_committed_entries() {
+        let given_up = filled!(GivenUpEntries { first: 91, last: 93 });
+        let torn = filled!(PartitionPlan {
+            outcome: RecoveryOutlook::Undecidable,
+            node: Some(3),
+            kept_to: 90,
+            committed_to: 90,
+            given_up: Some(given_up)
+        });
+        assert_eq!(
+            torn_text(&torn).unwrap(),
+            "torn write: gives up entries 91 to 93 (not known to be committed). Node 3 keeps the entries up to 90"
+        );
+        let given_up = Some(filled!(GivenUpEntries { known_committed: true, ..given_up }));
+        let committed = filled!(PartitionPlan { committed_to: 91, given_up, ..torn.clone() });
+        assert!(torn_text(&committed).is_none() && text(&committed).contains("KNOWN TO BE COMMITTED"));
+        assert_eq!(
+            total_given_up(&[torn, committed]).unwrap(),
+            "entries given up: 6, in 2 partitions. In 1 partition, some are KNOWN TO BE COMMITTED"
+        );
+    }
 
     #[test]
     fn the_text_names_the_losses_and_the_nodes_to_stop() {
