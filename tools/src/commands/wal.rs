@@ -49,7 +49,7 @@ records in an entry. Partitions are named by their ids, which `tidelog log descr
 Exit code 1 if a start would reject the directory, or on corruption: bytes that may belong to an acknowledged record, or to a \
 snapshot that replaces such records, are not intact. Two findings are reported and are no \
 failure. A torn or suspect tail is left by a crash; the next start deals with it. Superseded damage concerns records that are \
-no longer needed.\n\nThe node may run. The batch that it is writing then looks like a torn tail.")]
+no longer needed.\n\nThe command does not check the write permissions that a start needs. The node may run. The batch that it is writing then looks like a torn tail.")]
     Verify(VerifyArgs),
     /// List the damage that can be repaired without another node; repair it with --apply
     #[command(after_help = "Examples:
