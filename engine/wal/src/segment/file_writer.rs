@@ -104,7 +104,7 @@ impl FileWriter {
     }
 
     /// Gives up because of `error`, and removes the files that were not kept.
-    fn abandon(&mut self, error: IoError) {
+    pub(crate) fn abandon(&mut self, error: IoError) {
         if self.error.is_none() {
             self.error = Some(error);
             self.steps =

@@ -3,7 +3,7 @@
 use crate::common::{Bare, MOMENTS, NODE, Naming, seeds};
 use std::time::Duration;
 use tidelog_sim::{DiskFault, Random};
-use tidelog_types::PartitionId;
+use tidelog_types::{PartitionId, RecordHeader};
 use tidelog_wal::format::BATCHES_START;
 use tidelog_wal::{BatchDefect, Options, WalBusyReason};
 
@@ -558,6 +558,44 @@ fn deleting_one_of_many_interleaved_logs_frees_a_full_disk() {
         assert!(taken >= deleted / 2, "{logs} logs: {taken} of {deleted} bytes: {:?}", bare.stats());
         bare.crash_and_check();
     }
+}
+
+/// Passes once spent the reserve on files that corrupt entries still held, so that nothing could be freed any more.
+#[test]
+fn corrupt_entries_do_not_use_up_the_reserve_of_a_full_disk() {
+    const SEGMENT: u64 = 512 << 10;
+    let options = Options { log_bytes_target: u64::MAX, ..Bare::options(SEGMENT) };
+    let mut bare = Bare::new(1, options, |_, _| 8128);
+    bare.world.set_capacity(NODE, Some(24 * SEGMENT));
+    while !bare.wal.is_full() {
+        while !bare.wal.is_full() {
+            bare.tell_space();
+            bare.write((0..6).cycle().take(12));
+        }
+        bare.rest(2);
+    }
+    // Corrupt an entry of partition 5 in three of every four files.
+    let mut corrupt = 0;
+    let files = [bare.files(".sorted"), bare.files(".wal")].concat();
+    for file in files.chunks(4).flat_map(|four| four.iter().take(3)) {
+        let bytes = bare.world.read_raw(NODE, file).unwrap();
+        let is_entry = |at: &usize| {
+            RecordHeader::decode(&bytes[*at..]).is_ok_and(|it| it.kind.is_entry() && it.partition.0 == 5)
+        };
+        if let Some(at) = (0..bytes.len()).step_by(64).find(is_entry) {
+            corrupt += usize::from(bare.world.flip(NODE, file, at as u64 + 1000));
+        }
+    }
+    for deleted in [0..2, 2..5] {
+        deleted.for_each(|partition| bare.forget(partition));
+        bare.rest(10);
+    }
+    assert!(!bare.wal.is_full(), "{:?}", bare.stats());
+    assert!(corrupt >= 8 && !bare.damaged.is_empty(), "{corrupt} {:?}", bare.damaged);
+    let (_, unreadable) = bare.replay(5);
+    bare.damaged.extend(unreadable.into_iter().map(|index| (5, index)));
+    bare.repair();
+    bare.crash_and_check();
 }
 
 /// Somebody else takes all free space, so that not even a summary fits.

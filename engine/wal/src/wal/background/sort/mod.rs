@@ -6,6 +6,7 @@
 //! the job, and a source that cannot be opened is skipped.
 
 mod choice;
+mod corrupt_sources;
 pub(crate) mod output;
 mod pace;
 mod pass;
@@ -23,6 +24,7 @@ use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use choice::PassConditions;
 use core::time::Duration;
+use corrupt_sources::CorruptSources;
 use pace::Pace;
 use pass::{Pass, Progress};
 use recount::Recount;
@@ -74,6 +76,7 @@ pub(crate) struct Sorter {
     writer: FileWriter,
     pace: Pace,
     schedule: Schedule,
+    corrupt_sources: CorruptSources,
     /// Whether appends were let go in the last turn, so that they need another one.
     has_let_go: bool,
     findings: PassFindings,
@@ -88,6 +91,7 @@ impl Sorter {
             writer,
             pace: Pace::new(now),
             schedule: Schedule::default(),
+            corrupt_sources: CorruptSources::default(),
             has_let_go: false,
             findings: PassFindings::default(),
         }
@@ -193,10 +197,12 @@ impl Sorter {
         if is_paused {
             core.segments.drop_surplus();
         }
-        let candidates = match Self::considers_all_files(core) {
+        let mut candidates = match Self::considers_all_files(core) {
             true => Vec::from_iter(core.files.movable()),
             false => Vec::from_iter(core.files.candidates()),
         };
+        self.corrupt_sources.forget_released(core);
+        candidates.retain(|(base, _)| !(situation.is_tight() && self.corrupt_sources.contains(*base)));
         let totals = core.files.totals();
         let thorough = PassConditions { is_thorough: true, ..situation };
         let current = if is_paused { thorough } else { situation };
@@ -276,6 +282,23 @@ impl Sorter {
                 Some(Job::Recount(recount)) => Progress::Needs(recount.step(core, &mut budget)),
                 None => return,
             };
+            if let Some(Job::Pass(pass)) = &mut self.job
+                && let Some((base, entries)) = pass.corrupt.take()
+                && core.is_tight()
+                && self.corrupt_sources.insert(core, base, entries)
+            {
+                let (subject, message) =
+                    (core.path_of(base).display().to_string(), "it has a corrupt entry".into());
+                self.writer.abandon(IoError {
+                    kind: IoErrorKind::Other,
+                    operation: "free",
+                    subject,
+                    message,
+                });
+                // The next pass has other sources, so its pause need not grow.
+                self.schedule.backoff = None;
+                return;
+            }
         }
         if self.progress == Progress::Needs(Need::Nothing) {
             if let Some(Job::Pass(pass)) = self.job.take() {

@@ -10,6 +10,7 @@
 //! have begun after its switch. So a pass can be abandoned at any moment.
 
 use super::choice::{PassPlan, Source};
+use super::corrupt_sources::CorruptEntries;
 use super::output::{SortedFile, SortedOutput};
 use super::source::{Need, RecordReader, SpanLoader};
 use crate::error::ReadError;
@@ -61,6 +62,8 @@ pub(super) struct Pass {
     /// The partition that stays in each source that is still of interest.
     stays: BTreeMap<Lsn, Option<PartitionId>>,
     stage: Stage,
+    /// The entries that the last step could not copy, with their source.
+    pub(super) corrupt: Option<(Lsn, CorruptEntries)>,
     /// The number of entries that were reported as damaged, and of damaged files that were read completely.
     pub(super) lost: u64,
     pub(super) mended: u64,
@@ -70,7 +73,7 @@ impl Pass {
     pub(super) fn new(plan: PassPlan) -> Pass {
         let stays = plan.sources.iter().map(|source| (source.base, source.stays)).collect();
         let stage = Stage::Survey { next: PartitionId(0), sizes: Vec::new() };
-        Pass { plan, complete: 0, stays, stage, lost: 0, mended: 0 }
+        Pass { plan, complete: 0, stays, stage, corrupt: None, lost: 0, mended: 0 }
     }
 
     /// Whether it reads its sources.
@@ -197,6 +200,7 @@ impl Pass {
                 reader.step(Owner::of(&core.options), base, budget, &mut |record| output.copy(base, record))
             }
         };
+        self.corrupt = reader.corrupt.take().map(|entries| (base, entries));
         if need == Need::Nothing
             && let Stage::Copy { output, .. } = std::mem::replace(&mut self.stage, Stage::Sync(Vec::new()))
         {

@@ -5,6 +5,7 @@
 //! refs stay with the source, which is how a pass finds damage.
 
 use super::choice::Source;
+use super::corrupt_sources::CorruptEntries;
 use crate::format::Boundary;
 use crate::index::span::LookupSpan;
 use crate::scan::segment_scan::SegmentScan;
@@ -55,6 +56,18 @@ pub(super) struct LiveSpan {
     pub(super) span: LookupSpan,
     pub(super) first: Index,
     pub(super) last: Index,
+}
+
+impl LiveSpan {
+    /// Its entries up to `last`, as corrupt ones.
+    const fn corrupt_through(&self, last: Index) -> CorruptEntries {
+        CorruptEntries {
+            partition: self.partition,
+            generation: self.span.generation,
+            first: self.first,
+            last,
+        }
+    }
 }
 
 /// Loads the live spans of a file from its summary, or by a scan if that is damaged.
@@ -182,6 +195,8 @@ pub(super) struct RecordReader {
     loaded: Option<LoadedExtent>,
     /// The failed attempts of the next read.
     failures: u8,
+    /// The first entries that it has skipped since the caller last took them.
+    pub(super) corrupt: Option<CorruptEntries>,
 }
 
 impl RecordReader {
@@ -207,6 +222,7 @@ impl RecordReader {
             self.reads.push_front(spans);
         } else {
             self.failures = 0;
+            self.corrupt = self.corrupt.or(spans.front().map(|live| live.corrupt_through(live.last)));
         }
     }
 
@@ -229,7 +245,7 @@ impl RecordReader {
         let Some(loaded) = &mut self.loaded else {
             return Need::pages(base, live.span.lsn, end.unwrap_or(live.span.end()));
         };
-        if loaded.walk(owner, live, budget, copy) {
+        if loaded.walk(owner, live, &mut self.corrupt, budget, copy) {
             spans.pop_front();
         }
         Need::Step
@@ -258,6 +274,7 @@ impl LoadedExtent {
         &mut self,
         owner: Owner,
         live: &mut LiveSpan,
+        corrupt: &mut Option<CorruptEntries>,
         budget: &mut usize,
         copy: &mut dyn FnMut(LiveRecord<'_>) -> bool,
     ) -> bool {
@@ -290,10 +307,16 @@ impl LoadedExtent {
                 *budget = budget.saturating_sub(bytes.len() + ITEM_COST);
             }
             if is_next {
+                if whole.is_none() {
+                    corrupt.get_or_insert(live.corrupt_through(live.first));
+                }
                 known = whole.map_or(Boundary::UNKNOWN, |(header, _)| Boundary::after(&header));
                 live.first = live.first.next();
             }
             at += found.record_bytes();
+        }
+        if live.first <= live.last {
+            corrupt.get_or_insert(live.corrupt_through(live.last));
         }
         true
     }
