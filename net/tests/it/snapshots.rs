@@ -109,7 +109,8 @@ fn a_state_machine_that_was_away_for_too_long_gets_a_snapshot() {
     nodes.remove(&behind).unwrap().engine.close().unwrap();
 
     wait_for("the others to remove what it lacks", || {
-        (0..16).for_each(|_| drop(append().unwrap()));
+        // A busy host may cause an election, after which the outcome of an append is unknown.
+        (0..16).for_each(|_| drop(wait_for("an append", || append().ok())));
         let removed = |node: &Node| node.status().is_some_and(|status| status.low_water > last.next());
         nodes.values().all(removed).then_some(())
     });
@@ -119,7 +120,7 @@ fn a_state_machine_that_was_away_for_too_long_gets_a_snapshot() {
     wait_for("the state machines to be the same", || {
         // Followers learn the commit index with the next shard heartbeat.
         if looks % 8 == 0 {
-            append().unwrap();
+            wait_for("an append", || append().ok());
         }
         looks += 1;
         let sums = sums(&nodes);
