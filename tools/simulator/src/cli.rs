@@ -50,6 +50,9 @@ struct Args {
     /// Last lines of the trace that come with a failure. Default: 40 with --seed, otherwise 0
     #[arg(long, value_name = "N")]
     trace_lines: Option<usize>,
+    /// Print the log messages of the simulated nodes and the injected faults to stderr, with the simulated time
+    #[arg(long, requires = "seed")]
+    log: bool,
     /// Format of the output
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     output: Output,
@@ -104,6 +107,14 @@ pub(crate) fn main() -> ExitCode {
 fn run(args: Args) -> std::io::Result<bool> {
     #[expect(clippy::disallowed_methods, reason = "real time only ends the campaign, and no seed sees it")]
     let begun = Instant::now();
+    if args.log {
+        tracing_subscriber::fmt()
+            .without_time()
+            .with_target(false)
+            .with_ansi(false)
+            .with_writer(std::io::stderr)
+            .init();
+    }
     let limit = args.minutes.map(|m| Duration::from_secs(m.saturating_mul(60)));
     let seeds = match (args.seed, args.seeds) {
         (Some(seed), _) => seed..=seed,

@@ -237,6 +237,8 @@ impl Cluster {
     /// that disk operation of the start.
     pub(crate) fn boot(&mut self, id: u64, crash: Option<(u64, CrashPoint)>) -> Option<ProcessExit> {
         let node = self.nodes.get_mut(&id)?;
+        let _span = log_span(&self.world, id);
+        tracing::info!("simulator: the process starts");
         let mut options =
             Options { joins: self.joined.contains(&id), ..self.profile.options(id, &self.world) };
         self.statements.configure(&self.world, &mut options);
@@ -365,6 +367,7 @@ impl Cluster {
     pub(crate) fn turn(&mut self, id: u64) -> Option<ProcessExit> {
         let node = self.nodes.get_mut(&id)?;
         let process = node.process.as_mut()?;
+        let _span = log_span(&self.world, id);
         let end = match process.inner.turn() {
             Ok(Some(deadline)) => {
                 let at_once = deadline <= process.inner.now();
@@ -649,4 +652,9 @@ p.durable,
 
 fn tap(shard: &SimShard) -> &TapIo {
     <dyn Any>::downcast_ref(&*shard.io).expect("each shard has a tap")
+}
+
+/// Labels the log messages of a node with its id and the simulated time, until the result is dropped.
+pub(crate) fn log_span(world: &World, node: u64) -> tracing::span::EnteredSpan {
+    tracing::info_span!("node", id = node, ms = world.now() / 1_000_000).entered()
 }

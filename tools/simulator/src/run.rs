@@ -591,6 +591,7 @@ impl Run {
             return self.lose_file(any);
         }
         *self.dealt.entry(blow.name()).or_insert(0) += 1;
+        tracing::info!(ms = self.world.now() / 1_000_000, "simulator: {}", blow.name());
         match blow {
             InjectedFault::Crash => self.end(any, true),
             InjectedFault::Kill => self.end(any, false),
@@ -668,6 +669,7 @@ impl Run {
             };
             let Run { atlas, world, checkers, random, .. } = self;
             for name in atlas.strike(world, checkers, random, (node, shard)) {
+                tracing::info!(node, shard, "simulator: {name}");
                 *self.dealt.entry(name).or_insert(0) += 1;
                 corrupt = Some(node);
             }
