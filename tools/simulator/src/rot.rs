@@ -1,7 +1,7 @@
 //! Silent corruption of disks.
 //!
 //! A fault atlas makes sure that the damage can be repaired. One good copy of every entry remains on some node. One
-//! copy of every batch's spans remains on its own disk. So the simulator can demand that damaged data is never taken
+//! copy of every state machine's state remains too, and one copy of every batch's spans remains on its own disk. So the simulator can demand that damaged data is never taken
 //! for correct or for missing, and that all of it is repaired.
 //!
 //! A checkpoint is damaged only if no other damaged one could be used by an opening, until two newer ones are
@@ -441,8 +441,13 @@ impl FaultAtlas {
                 .filter_map(|other| Some((other, other.1.log(partition).entry(index)?)))
                 .filter(|(_, copy)| copy.generation == entry.generation)
                 .collect();
+            // Seed 8000027: a peer without the state may remove its copy, and has no snapshot to offer instead.
+            let needs_state = checkers.has_state(shard.0, partition);
             let has_good = copies.iter().any(|(other, copy)| {
-                copy.hash == entry.hash && !copy.lost && !self.has_bad_copy(*other, key, copy)
+                copy.hash == entry.hash
+                    && !copy.lost
+                    && !self.has_bad_copy(*other, key, copy)
+                    && (!needs_state || checkers.has_state(other.0.0, partition))
             });
             // Such a partition may commit an entry on one disk, and a move could leave only the damaged copy.
             !checkers.catalog.is_thin(partition) && (has_good || may_be_alone && copies.is_empty())

@@ -25,6 +25,13 @@ pub(super) struct StateCopyChecker {
 }
 
 impl Checkers {
+    /// Whether the state machine of a node, in this or an earlier process, has reached the beginning of the node's log.
+    pub(crate) fn has_state(&self, node: u64, partition: u64) -> bool {
+        let end = |index| self.commits.end_at(partition, index);
+        let (applied, log) = (self.applied.get(&(node, partition)), self.log(node, partition));
+        applied.zip(log).is_some_and(|((_, index), log)| end(*index) >= end(log.low_water.saturating_sub(1)))
+    }
+
     /// Notes a node's copy after a turn, and judges a change of the voters that the node has begun.
     pub(super) fn count_copies(&mut self, node: &Node, partition: u64) -> Verdict {
         let (id, now) = (PartitionId(partition), self.world.now());
