@@ -155,14 +155,19 @@ pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, E
         };
         let mut fg = Foreground::new(io);
         let log = dir.wal(shard);
-        let may_change = |path: &Path| tidelog_io::may_change(path).map_err(|e| dir.unusable(&e));
-        may_change(&log)?;
+        tidelog_io::may_change(&log).map_err(|error| dir.unusable(&error))?;
         let mut files = names(&mut fg, &log)?;
         files.retain(|name| name.ends_with(".wal"));
         if epoch > 0 && files.iter().all(|name| name.starts_with("free-")) {
             return Err(tidelog_wal::OpenError::Gone { dir: log }.into());
         }
-        files.iter().try_for_each(|name| may_change(&log.join(name)))?;
+        for name in &files {
+            tidelog_io::may_change(&log.join(name)).map_err(|error| {
+                dir.refusal(format!(
+                    "{error}. Fix the owner or the permissions of this file, and start again"
+                ))
+            })?;
+        }
         drop(fg.finish());
     }
     Ok(Some(found.identity))
