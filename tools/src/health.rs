@@ -68,9 +68,7 @@ fn advice(kind: &str) -> &'static str {
         "torn_entries" => {
             "Start all nodes. Then run `tidelog recover plan`, and the command in its last line."
         }
-        "corrupt_entries" => {
-            "Start a node that has an intact copy. Otherwise restore a backup with `tidelog restore`."
-        }
+        "corrupt_entries" => "Start a node that has an intact copy. Otherwise run `tidelog recover plan`.",
         "awaiting_repair" => "Start all nodes, and check again after ten election timeouts.",
         "node_down" => {
             "Start it, or restart it if it hangs. If it is lost for good, run `tidelog member replace` or `tidelog member remove`."
@@ -86,7 +84,9 @@ fn advice(kind: &str) -> &'static str {
         "node_slow" => "Check the host's processors, its swap and the limits of the process.",
         "disk_slow" => "Check the disk. `tidelog node drain` takes the load off the node.",
         "clock_skew" => "Correct the clock. If it is right, run `tidelog cluster accept-time`.",
-        "damage" => "Check the disk, and replace it if the findings go on.",
+        "damage" => {
+            "Check the disk. If no replica has an intact copy of a record, remove it with `tidelog log trim`."
+        }
         "file_inaccessible" => {
             "Fix the file's owner, permissions or attributes, and do not delete it. No restart is needed."
         }
@@ -536,7 +536,13 @@ impl<'a> ClusterView<'a> {
             }
             // A torn write is no reason to suspect the disk.
             let is_torn = |known: &Finding| known.kind == "torn_entries" && known.nodes.contains(&node);
-            if *kind == SymptomKind::Damage && findings.iter().any(is_torn) {
+            let is_corrupt = |it: &PartitionStatus| {
+                it.damaged > 0 && it.damage.as_ref().is_none_or(|first| first.generation_before.is_none())
+            };
+            if *kind == SymptomKind::Damage
+                && findings.iter().any(is_torn)
+                && !self.up[&node].partitions.iter().any(is_corrupt)
+            {
                 continue;
             }
             let severity = match kind {

@@ -82,6 +82,11 @@ impl Outbox {
         self.damaged_at_opening.insert(id);
     }
 
+    /// Reports that no repair is expected any more, so that the corruption no longer delays checkpoints.
+    pub(super) fn damage_accepted(&mut self, id: PartitionId) {
+        self.damaged_at_opening.remove(&id);
+    }
+
     pub(crate) fn repaired(&mut self, id: PartitionId) {
         self.damaged.remove(&id);
         self.damaged_at_opening.remove(&id);

@@ -83,8 +83,15 @@ impl<'a> RecoveryHandler<'a> {
         kept: &[NodeId],
     ) -> bool {
         let node = self.replica.member().node;
+        let skipped = self.replica.first_blocking_entry().filter(|first| *first <= end.index);
         match self.replica.recover_alone(cx.clock, end, prepared, kept, &mut cx.scratch.effects) {
             Ok(position) => {
+                if let Some(first) = skipped {
+                    tracing::warn!(partition = %self.id, %first, "corrupt entries are skipped at an operator's request");
+                    // Only a checkpoint records this. After a crash before it, the operator repeats the recovery.
+                    cx.wal.request_checkpoint();
+                    cx.outbox.damage_accepted(self.id);
+                }
                 tracing::warn!(partition = %self.id, entry = %position.index, "the majority is lost, as an operator says: the partition goes on with this node as its only voter");
                 cx.respond(origin, Ok(Reply::Admin(AdminReply::Reconfigured { position })));
                 true

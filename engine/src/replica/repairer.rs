@@ -160,9 +160,14 @@ impl Repairer {
         let is_lost =
             replica.is_alone() || self.unrepairable(replica).is_some_and(|lost| lost.first == index);
         let what = if is_lost && replica.first_blocking_entry().is_none() {
-            "no replica has an intact copy; continue after this record, or trim the log past it"
+            let last = replica.repair_wanted(index).map_or(index, |range| range.last);
+            let next = replica
+                .log()
+                .end_after(last)
+                .map_or("after this record".into(), |it| format!("at offset {it}"));
+            &format!("no replica has an intact copy; continue {next}, or trim the log up to there")
         } else if replica.is_alone() {
-            "there is no other replica to fetch it from; restart the node, and restore the directory if the damage stays"
+            "there is no other replica to fetch it from; `tidelog recover plan` shows what can be done"
         } else {
             "it is being fetched from the other replicas"
         };

@@ -9,6 +9,10 @@
 //! resolve that: the chosen replica truncates its log at its first damaged entry. It never drops an entry that it knows
 //! to be committed.
 //!
+//! If a *committed* entry is corrupt on every replica before any of them knew its effect, the chosen replica keeps its
+//! whole log instead, and skips the entry: it assumes that the entry changed no fencing token, cursor or setting. This is
+//! not possible if the entry changed the members, or if a state machine has yet to apply it.
+//!
 //! A replica takes part in a recovery only after it has had no leader for a long time. This prevents accidents. The operator must still
 //! stop the lost nodes.
 //!
@@ -36,7 +40,7 @@ use crate::message::{FreeMessage, Message};
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_types::limits::LEARNERS_MAX;
-use tidelog_types::{Clock, Generation, NodeId, Position, is_before_recovery};
+use tidelog_types::{Clock, Generation, Index, NodeId, Position, is_before_recovery};
 
 /// The number of generations that a recovery skips, so that the lost replicas cannot catch up by their own elections.
 pub const GENERATIONS_LEFT_OUT: u64 = Generation::ERA;
@@ -58,7 +62,9 @@ pub enum NoRecovery {
     #[error("the log ends at entry {} of generation {}, not where the plan says: make a new plan", .0.index, .0.generation)]
     Moved(Position),
     /// Committed entries are damaged, or unknown.
-    #[error("committed entries of its log are damaged: choose another replica")]
+    #[error(
+        "a corrupt entry of its log cannot be skipped, because it changes the members or the state machine needs it"
+    )]
     Damaged,
     /// More members are to be kept than a configuration has learners.
     #[error("a partition has at most {LEARNERS_MAX} learners: keep fewer replicas")]
@@ -129,7 +135,8 @@ impl Replica {
 
     /// Makes this replica the only voter, because an operator knows that the majority is lost. `end` is the
     /// [end](Self::recoverable_end) for which the operator chose this replica, and `prepared` is the generation that
-    /// all have persisted. The members in `kept` stay as learners; their logs must not be newer.
+    /// all have persisted. If a committed entry blocks the replica, `end` is its last entry, and the corrupt entries are
+    /// skipped. The members in `kept` stay as learners; their logs must not be newer.
     ///
     /// Returns the position of the new configuration entry. The partition is available again when that entry is
     /// committed. A repeated call returns the same position.
@@ -146,7 +153,11 @@ impl Replica {
     ) -> Result<Position, NoRecovery> {
         let generation = Generation(prepared.0.saturating_add(GENERATIONS_LEFT_OUT));
         self.may_recover(clock, generation)?;
-        let kept_to = self.recoverable_end().ok_or(NoRecovery::Damaged)?;
+        let skips_entries = self.recoverable_end().is_none();
+        if skips_entries && !self.can_skip_corrupt_entries() {
+            return Err(NoRecovery::Damaged);
+        }
+        let kept_to = self.recoverable_end().unwrap_or(self.log.last());
         if kept_to != end || self.pending.has_base() {
             return Err(NoRecovery::Moved(kept_to));
         }
@@ -163,10 +174,23 @@ impl Replica {
             if end != self.log.last() {
                 self.truncate(clock, end.index, effects);
             }
+            if skips_entries {
+                self.commit(end.index, effects);
+                self.log.skip_unknown();
+            }
             self.state = RoleState::Recovering(self.hard_state_ticket, kept.to_vec());
             self.await_leader(clock);
         }
         Ok(entry)
+    }
+
+    /// Whether this replica could lead if its corrupt entries had no effect.
+    fn can_skip_corrupt_entries(&self) -> bool {
+        let last = self.log.last().index;
+        !self.environment.has_state_machine
+            && !self.log.has_forgotten()
+            && self.log.configurations().unknown_from(Index(1)).is_none()
+            && (self.log.sessions().covered_to()..=self.tickets.index()).contains(&last)
     }
 
     /// Becomes the only voter and the leader, once the recovery's hard state is durable.
@@ -206,7 +230,6 @@ impl Replica {
 mod tests {
     use super::*;
     use crate::{Config, Configuration, RestoredState};
-    use tidelog_types::Index;
 
     /// A recovery kept two voters beside the most learners. The node could not read that entry, and never started again.
     #[test]

@@ -24,6 +24,7 @@ use crate::state::sessions::{SessionFault, Sessions};
 use crate::state::snapshot_meta::SnapshotMeta;
 use core::time::Duration;
 use std::sync::Arc;
+use tidelog_types::limits::RECORDS_MAX;
 use tidelog_types::memory::{LazyBox, Prefetch};
 use tidelog_types::{
     EntryMeta, Fence, Generation, Index, Monotonic, Offset, Position, RecordKind, ReplicatedMs, ResourceId,
@@ -623,6 +624,16 @@ impl Log {
         self.starts.push(entry);
         self.commit(self.high_water);
         Ok(())
+    }
+
+    /// Continues as if the unknown entries, which must be committed, had no effect. They stay corrupt, so reads of them fail.
+    pub(crate) fn skip_unknown(&mut self) {
+        // If the log ends with unknown entries, their records may have any offsets. None of those is used again.
+        let last = self.last().index;
+        let (known, end) = self.ends.known_up_to(last);
+        self.ends.note(last, end.plus((last.0 - known.0).saturating_mul(RECORDS_MAX.into())));
+        self.sessions.skip_unknown();
+        self.commit(self.high_water);
     }
 
     /// Records the content of a repaired configuration entry.

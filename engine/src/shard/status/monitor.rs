@@ -292,12 +292,12 @@ impl Monitor {
         let (shard, entries) = (report.shard, report.replicas.damaged_entries);
         if entries > 0 {
             return Some(format!(
-                "the WAL of shard {shard} is damaged; entries that wait for repair: {entries}"
+                "the WAL of shard {shard} is damaged; entries that are not repaired: {entries}"
             ));
         }
         self.damage_at.filter(|at| now.since(*at) < DAMAGE_SHOWN)?;
         Some(format!(
-            "the WAL of shard {shard} was damaged, and nothing is lost; findings since the start: {}",
+            "the WAL of shard {shard} was damaged, and no entry is corrupt any more; findings since the start: {}",
             report.damage_found
         ))
     }

@@ -27,7 +27,8 @@ pub enum RecoveryOutlook {
     /// A majority answers, but no replica has the bytes of an entry that may have been committed. One replica can
     /// continue without it.
     Undecidable,
-    /// Every surviving replica has lost entries that it knows to be committed.
+    /// Every surviving replica has lost entries that it knows to be committed. One can continue only if it
+    /// [skips them](PartitionPlan::skips_corrupt_entries).
     Damaged,
     /// No replica answers.
     #[default]
@@ -152,6 +153,10 @@ pub struct PartitionPlan {
     /// Whether the partition feeds a state machine, and neither a survivor nor the chosen log can give its state.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub loses_state: bool,
+    /// Whether the chosen replica continues as if its corrupt committed entries had no effect. Their records are lost, and
+    /// so is any fencing token, cursor, seal or trim in them. Sessions that were open at the time expire.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skips_corrupt_entries: bool,
     /// The first damaged entry of the newest log that has one, if the partition has no leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damaged: Option<DamagedEntry>,
@@ -309,7 +314,12 @@ impl PartitionPlan {
             Some(_) => RecoveryOutlook::Recoverable,
             None => RecoveryOutlook::Damaged,
         };
-        let kept = leader.map(|(_, p)| end(p)).or_else(|| keeps(best?.1)).unwrap_or(Position::ZERO);
+        // A state machine cannot skip an entry, and its state would be wrong if a log-only replica did.
+        let has_state = replicas.iter().any(|(_, p)| p.applied.is_some() || p.lacks_state);
+        let skipping = replicas.iter().max_by_key(|(_, p)| (end(p), std::cmp::Reverse(p.damaged))).copied();
+        let skipping = skipping.filter(|_| outcome == RecoveryOutlook::Damaged && !has_state);
+        let kept =
+            leader.or(skipping).map(|(_, p)| end(p)).or_else(|| keeps(best?.1)).unwrap_or(Position::ZERO);
         let damaged = replicas.iter().filter(|(_, p)| leader.is_none() && p.damage.is_some());
         let damaged = damaged.max_by_key(|(_, p)| end(p)).and_then(|&(node, p)| {
             p.damage.as_ref().map(|first| DamagedEntry {
@@ -341,13 +351,14 @@ impl PartitionPlan {
             missing_learners: learners.iter().copied().filter(|node| !there(*node)).collect(),
             silent: Nodes::new(),
             voters,
-            node: leader.or(best).map(|(node, _)| node),
+            node: leader.or(best).or(skipping).map(|(node, _)| node),
             kept_to: kept.index.get(),
             kept_to_generation: kept.generation.get(),
             committed_to,
             given_up: GivenUpEntries::of(&replicas, kept, committed_to)
                 .filter(|_| matches!(outcome, RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable)),
             loses_state: leader.is_none() && best.is_some_and(|(_, p)| !keeps_state(p, &replicas)),
+            skips_corrupt_entries: skipping.is_some(),
             damaged,
             also_led_by: also.map(|(node, _)| *node),
             stranded: those(&|p| {
@@ -361,6 +372,7 @@ impl PartitionPlan {
     /// Whether a recovery makes one replica continue alone.
     pub fn continues_alone(&self) -> bool {
         matches!(self.outcome, RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable)
+            || self.skips_corrupt_entries
     }
 
     /// Whether a recovery may change this partition only if every node answers or is lost.
@@ -503,7 +515,10 @@ impl RecoveryPlan {
         }
         if let Some(p) = self.partitions.iter().find(|p| plan.is_none() && p.continues_alone()) {
             let (partition, kept_to) = (PartitionId(p.partition), p.kept_to);
-            let why = format!("partition {partition} can go on only without its entries behind {kept_to}");
+            let why = match p.skips_corrupt_entries {
+                true => format!("partition {partition} can continue only by skipping corrupt entries"),
+                false => format!("partition {partition} can go on only without its entries behind {kept_to}"),
+            };
             return Err(RecoveryError::new(why, "read `tidelog recover plan`, and name its id with --plan"));
         }
         Ok(Recovery::new(&self.partitions, nodes, lost))

@@ -141,6 +141,12 @@ fn the_newest_whole_log_goes_on() {
     assert_eq!(look(&[long.clone(), newer.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 75));
     assert_eq!(look(&[newer.clone(), damaged.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 95));
     assert_eq!(look(std::slice::from_ref(&damaged)).0, RecoveryOutlook::Damaged);
+    for (applied, skips) in [(None, true), (Some(Index(3)), false)] {
+        let mut damaged = damaged.clone();
+        damaged.partitions[0].applied = applied;
+        let found = found_among(&[damaged]);
+        assert_eq!((found.continues_alone(), found.kept_to), (skips, if skips { 95 } else { 0 }));
+    }
     let mut only = damaged.clone();
     (only.partitions[0].voters, only.partitions[0].leaderless) = (ids(&[3]), false);
     assert_eq!(look(&[only]).0, RecoveryOutlook::Damaged, "a single node does not wait for an election");

@@ -365,7 +365,7 @@ fn torn_text(p: &PartitionPlan) -> Option<String> {
 fn total(partitions: &[PartitionPlan]) -> String {
     let number = |is: fn(&PartitionPlan) -> bool| partitions.iter().filter(|p| is(p)).count();
     let (well, recoverable) = (number(PartitionPlan::is_healthy), number(PartitionPlan::continues_alone));
-    let losing = number(|p| p.continues_alone() && p.kept_to < p.committed_to);
+    let losing = number(|p| p.continues_alone() && p.kept_to < p.committed_to || p.skips_corrupt_entries);
     format!(
         "{}: {well} working, {recoverable} to recover ({losing} with entries that are surely lost), {} with other problems",
         count(partitions.len() as u64, "partition"),
@@ -461,8 +461,18 @@ fn outcome_text(p: &PartitionPlan) -> String {
         RecoveryOutlook::Gone => String::from(
             "no node that answers has a replica. Nothing can be recovered unless one comes back. With the consistent core running, `tidelog partition list` names its log, and `tidelog log delete --force` gives that up",
         ),
+        RecoveryOutlook::Damaged if p.skips_corrupt_entries => {
+            let mut text = format!(
+                "committed entries are corrupt on every replica{damaged}. Node {node} can continue by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt entries, and any fencing token, cursor, seal or trim in them. Sessions that were open at the time expire"
+            );
+            if !p.silent.is_empty() {
+                text +=
+                    &format!("\n  first the nodes {} must answer or be named with --lost", names(&p.silent));
+            }
+            text
+        }
         RecoveryOutlook::Damaged => format!(
-            "every log that is left has lost committed entries{damaged}. No recovery drops those. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
+            "every log that is left has lost committed entries{damaged}. A state machine cannot skip them. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
         ),
         RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable => {
             let sure = *kept_to.min(committed_to);

@@ -180,6 +180,14 @@ impl Sessions {
         true
     }
 
+    /// Treats all unknown entries as if they had no effect. They may have used any session that was open at the time, so
+    /// those sessions are dropped: a retry is then rejected, and never appended twice.
+    pub(crate) fn skip_unknown(&mut self) {
+        let unknown = core::mem::take(&mut self.unknown);
+        self.sessions.retain(|id, _| unknown.first_from(Index(id.0)).is_none());
+        self.find_keys();
+    }
+
     /// Applies the usual limits, once every entry is known.
     fn trim(&mut self, high_water: Index) {
         for session in self.sessions.values_mut() {

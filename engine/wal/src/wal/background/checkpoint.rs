@@ -96,8 +96,9 @@ pub(crate) struct Checkpoints {
     segment_names: Lsn,
     /// The checkpoints that the last batch named, and the first batch that named these two.
     named_by: ((Lsn, Lsn), u64),
-    /// Whether a damaged checkpoint was dropped since the last one was begun. An idle WAL would name it for ever.
-    gave_up: bool,
+    /// Whether a checkpoint was requested since the last one was begun: by the WAL's owner, or because a corrupt
+    /// checkpoint was dropped, which an idle WAL would otherwise name for ever.
+    is_requested: bool,
     /// Whether the last checkpoint was begun to free space on a tight disk.
     is_freeing: bool,
 }
@@ -179,6 +180,10 @@ impl Checkpoints {
         core.growing.lsn >= self.due_from(core)
             || self.due_at(core).is_some_and(|at| core.clock.now >= at)
             || !core.is_full() && wanted()
+    }
+
+    pub(crate) fn request(&mut self) {
+        self.is_requested = true;
     }
 
     /// Whether no checkpoint is under way.
@@ -282,7 +287,7 @@ impl Checkpoints {
         }
         (self.saved_at, self.unsaved_from, self.begun_at) = (at, at, core.clock.now);
         core.stats.checkpoint_turn_bytes = encoder.out.len() as u64;
-        (self.gave_up, self.encoding) = (false, Some(Box::new(encoder)));
+        (self.is_requested, self.encoding) = (false, Some(Box::new(encoder)));
     }
 
     /// Encodes the next part of a checkpoint that has begun.
@@ -485,11 +490,11 @@ impl Checkpoints {
             tracing::warn!(at = newest.at.0, "the newest checkpoint is damaged");
             self.newest = self.older.take();
         }
-        self.gave_up |= self.named() != before;
+        self.is_requested |= self.named() != before;
     }
 
     /// Whether batches may still name a damaged checkpoint.
-    pub(crate) const fn gave_up(&self) -> bool {
-        self.gave_up
+    pub(crate) const fn is_requested(&self) -> bool {
+        self.is_requested
     }
 }

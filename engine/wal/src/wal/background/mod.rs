@@ -30,6 +30,12 @@ impl Wal {
         self.checkpoints.has_work(&self.core) || self.scrubber.has_work(&self.core)
     }
 
+    /// Requests a checkpoint soon, because the saved state of a partition has changed in a way that no record describes.
+    pub fn request_checkpoint(&mut self) {
+        self.checkpoints.request();
+        self.core.idle_limits.end();
+    }
+
     pub(super) fn checkpoint_is_due(&self) -> bool {
         // An opening from the checkpoint would not turn the remaining spans of a summarised segment into refs.
         !self.summaries.is_releasing()

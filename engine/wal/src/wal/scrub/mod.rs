@@ -195,7 +195,7 @@ impl Scrubber {
     /// Whether no finding waits for a write or a checkpoint.
     pub(crate) fn may_idle(&self, checkpoints: &Checkpoints) -> bool {
         let is_written = self.readable.is_empty() && self.restate.is_empty() && self.headers.is_empty();
-        is_written && self.behind <= checkpoints.replay_start() && !checkpoints.gave_up()
+        is_written && self.behind <= checkpoints.replay_start() && !checkpoints.is_requested()
     }
 
     /// The time of the scrubber's next step in a WAL that is `idle` or not. `crowded` says that so many reads are in
@@ -493,7 +493,7 @@ impl Scrubber {
         let behind = self.behind;
         let rests_on_damage =
             behind > Lsn(0) && checkpoints.replay_start() < behind && behind <= core.growing.lsn;
-        paced && (rests_on_damage || checkpoints.gave_up())
+        paced && (rests_on_damage || checkpoints.is_requested())
     }
 }
 

@@ -36,6 +36,10 @@ fn append(s: &Scenario, id: PartitionId, records: usize) -> Appended {
 /// Appends more records, so that the entry is old, and corrupts all its copies.
 fn corrupt(s: &Scenario, id: PartitionId, index: Index, part: RecordPart) {
     append(s, id, 12);
+    strike(s, id, index, part);
+}
+
+fn strike(s: &Scenario, id: PartitionId, index: Index, part: RecordPart) {
     s.pass(secs(1));
     let Run { atlas, world, checkers, lost, .. } = &mut *s.run.borrow_mut();
     let hit =
@@ -166,6 +170,48 @@ fn entry_with_an_unknown_effect_keeps_every_replica_from_leading() {
             }
         },
     );
+}
+
+/// Regression: only a restore or the deletion of the log ended this state.
+#[test]
+fn recovery_skips_a_committed_entry_with_an_unknown_effect() {
+    for is_last in [false, true] {
+        on_one_and_three_nodes(
+            |_| {},
+            |s, id| {
+                append(s, id, 5);
+                let session = s.wait(s.client().partition(id).open_session(SessionKey(1))).unwrap();
+                let once = AppendOptions::new().session(SessionRef { session, sequence: Sequence(1) });
+                let send = || s.wait(s.client().partition(id).append_with(once, "once"));
+                let hit = send().unwrap();
+                // Later batches prove the entry's batch, whichever log they belong to.
+                append(s, if is_last { P0 } else { id }, 12);
+                strike(s, id, hit.position.index, RecordPart::Header);
+                cut_power(s);
+                recovery::give_up_records(s);
+                recovery::apply(s, []).unwrap();
+                // The checker of histories knows no recovery, so these appends bypass it.
+                let append = || {
+                    s.leader(id);
+                    s.wait(s.client().partition(id).append("later")).unwrap()
+                };
+                let first = append();
+                assert!(first.offsets.start >= hit.offsets.end, "no offset is used twice");
+                for _ in 0..2 {
+                    s.pass(secs(10));
+                    cut_power(s);
+                    append();
+                    assert!(!is_readable(s, id, hit.offsets.start), "the corrupt record is never served");
+                    assert!(is_readable(s, id, Offset::ZERO) && is_readable(s, id, first.offsets.start));
+                    assert!(is_last || is_readable(s, id, hit.offsets.end), "later records are kept");
+                    assert_eq!(send(), Err(Error::Refused(RequestError::SessionExpired)));
+                }
+                trim_past(s, id, &first);
+                cut_power(s);
+                until_corrupt_entries(s, id, 0);
+            },
+        );
+    }
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn accept(s: &Scenario, lost: impl Into<Nodes>) -> Result<Recovery, RecoveryErro
 }
 
 /// Does what `tidelog recover apply` does.
-fn apply(s: &Scenario, lost: impl Into<Nodes>) -> Result<(), RecoveryError> {
+pub(super) fn apply(s: &Scenario, lost: impl Into<Nodes>) -> Result<(), RecoveryError> {
     let mut recovery = accept(s, lost)?;
     let operator = s.client_of(&running(s));
     let (admin, limit) = (Admin::new(operator.handle), s.now() + PATIENCE);
@@ -68,7 +68,7 @@ fn apply(s: &Scenario, lost: impl Into<Nodes>) -> Result<(), RecoveryError> {
 }
 
 /// Acknowledged records are about to be lost on purpose. The checkers judge each node by itself from now on.
-fn give_up_records(s: &Scenario) {
+pub(super) fn give_up_records(s: &Scenario) {
     s.run.borrow_mut().checkers.alone(0);
 }
 
