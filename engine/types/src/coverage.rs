@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn every_branch_has_a_mark_in_the_product() {
         let (engine, mut text) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), String::new());
-        for folder in ["src", "consensus/src", "metadata/src"] {
+        for folder in ["node/src", "consensus/src", "metadata/src"] {
             read_sources(&engine.join(folder), &mut text);
         }
         let unmarked =

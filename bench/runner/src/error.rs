@@ -1,0 +1,96 @@
+//! The errors with which a measurement fails.
+
+use std::path::PathBuf;
+use tidelog_io::{BackEndError, IoError};
+
+/// The reason why a measurement failed. Each message says what to change.
+#[derive(Debug, thiserror::Error)]
+pub enum BenchError {
+    /// The options do not fit together.
+    #[error("{0}")]
+    Options(String),
+    /// A file operation failed.
+    #[error(transparent)]
+    Io(#[from] IoError),
+    /// A file operation outside the I/O interface failed.
+    #[error("{what} {}: {source}", .path.display())]
+    File {
+        /// The name of the operation.
+        what: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: std::io::Error,
+    },
+    /// A file is not a result file that this program can read.
+    #[error("{} is not a usable result file: {why}", .path.display())]
+    Results {
+        /// The file.
+        path: PathBuf,
+        /// The defect.
+        why: String,
+    },
+    /// A run cannot be added to those of other generators.
+    #[error("cannot merge {name}: {why}")]
+    Merge {
+        /// The name of the run.
+        name: String,
+        /// The reason, and what to do.
+        why: String,
+    },
+    /// The directory has too little space for the run.
+    #[error("{} has {} MiB free, and the run needs {} MiB", .dir.display(), .free_bytes >> 20, .needed_bytes.div_ceil(1 << 20))]
+    Space {
+        /// The directory.
+        dir: PathBuf,
+        /// The free bytes of its file system.
+        free_bytes: u64,
+        /// The bytes that the run needs.
+        needed_bytes: u64,
+    },
+    /// The file system filled up during the run.
+    #[error("the file system of {} became full during the run", .0.display())]
+    Full(PathBuf),
+    /// A request that prepares or checks a run failed.
+    #[error("cannot {what}: {source}")]
+    Request {
+        /// The purpose of the request.
+        what: &'static str,
+        /// The error of the request.
+        source: Box<tidelog::Error>,
+    },
+    /// The back-end cannot be opened.
+    #[error(transparent)]
+    BackEnd(#[from] BackEndError),
+    /// The engine did not open, or stopped.
+    #[error("the engine: {0}")]
+    Engine(#[from] tidelog::EngineError),
+    /// The configuration is wrong.
+    #[error(transparent)]
+    Config(#[from] tidelog::config::ConfigError),
+    /// The target stopped answering.
+    #[error("{in_flight} records were not answered within {seconds} s: the target is stuck or gone")]
+    Stuck {
+        /// The number of unanswered records.
+        in_flight: usize,
+        /// The time waited, in seconds.
+        seconds: u64,
+    },
+    /// The target failed or is gone.
+    #[error("{0}")]
+    Target(String),
+    /// The baseline is not in this build.
+    #[error("the baseline {name} is not in this build: build it with `--features tidelog-runner/baselines`")]
+    NotBuilt {
+        /// The baseline's name.
+        name: &'static str,
+    },
+    /// The latency log could not be written.
+    #[error("cannot write the latency log: {0}")]
+    LatencyLog(String),
+}
+
+/// Returns the conversion for the error of a request with this purpose.
+pub(crate) fn cannot(what: &'static str) -> impl Fn(tidelog::Error) -> BenchError {
+    move |error| BenchError::Request { what, source: Box::new(error) }
+}

@@ -1,0 +1,63 @@
+//! The store on the real disk: openraft's own suite, and what it leaves out.
+
+use openraft::StorageError;
+use openraft::entry::RaftEntry;
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::testing::log_id;
+use openraft::type_config::alias::EntryOf;
+use openraft_harness::machine::Machine;
+use openraft_harness::{Types, block_on};
+use std::path::Path;
+use tempfile::TempDir;
+use tidelog_openraft::{LocalLog, LogStore, Options};
+
+fn open(dir: &Path, cache_bytes: usize) -> LogStore<Types> {
+    let mut options = Options::new(dir.join("log"));
+    (options.segment_bytes, options.cache_bytes) = (1 << 20, cache_bytes);
+    LogStore::new(LocalLog::open(options).unwrap(), 7)
+}
+
+struct Builder {
+    cache_bytes: usize,
+}
+
+impl StoreBuilder<Types, LogStore<Types>, Machine, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore<Types>, Machine), StorageError<Types>> {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, machine) =
+            (open(dir.path(), self.cache_bytes), Machine::open(dir.path().join("snapshot")));
+        Ok((dir, store, machine.unwrap()))
+    }
+}
+
+#[test]
+fn the_suite_of_openraft_passes() {
+    block_on(Suite::test_all(Builder { cache_bytes: 1 << 20 })).unwrap();
+}
+
+#[test]
+fn the_suite_of_openraft_passes_without_a_cache() {
+    block_on(Suite::test_all(Builder { cache_bytes: 0 })).unwrap();
+}
+
+#[test]
+fn a_dropped_store_has_written_its_committed_log_id() {
+    let (dir, committed) = (tempfile::tempdir().unwrap(), Some(log_id::<Types>(1, 1, 5)));
+    block_on(open(dir.path(), 0).save_committed(committed)).unwrap();
+    assert_eq!(block_on(open(dir.path(), 0).read_committed()).unwrap(), committed);
+}
+
+#[test]
+fn an_append_with_a_hole_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = open(dir.path(), 0);
+    let mut append = |indexes: &[u64]| {
+        let entries = indexes.iter().map(|index| EntryOf::<Types>::new_blank(log_id::<Types>(1, 1, *index)));
+        block_on(store.append(entries, IOFlushed::noop())).is_ok()
+    };
+    assert_eq!(
+        [&[0, 2][..], &[1, 0], &[0, 1], &[3], &[], &[2]].map(&mut append),
+        [false, false, true, false, true, true]
+    );
+}

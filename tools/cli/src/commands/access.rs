@@ -1,0 +1,356 @@
+//! `tidelog acl` and `tidelog quota`: the rights and the limits of clients.
+
+use super::ClusterArgs;
+use crate::failure::{Exit, Failure, allow_closed_stdout};
+use crate::flag::{self, Limit};
+use crate::output::{OutputArgs, count};
+use crate::{logging, roll_call};
+use serde_json::json;
+use std::time::Duration;
+use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
+use tidelog_runner::clock;
+use tidelog_types::NodeId;
+
+pub(crate) const ACL_EXAMPLES: &str = "Examples:
+  tidelog acl grant shop read,append --log orders --cluster 127.0.0.1:7101
+  tidelog acl list --cluster 127.0.0.1:7101
+
+A client with a certificate has no right until it is granted. Connections without TLS have all rights, where a node accepts them. \
+Each change waits until all nodes enforce it. Exit code 1 if a node has not confirmed it in time.";
+const GRANT_EXAMPLES: &str = "Examples:
+  tidelog acl grant shop read,append,own --logs shop- --cluster 127.0.0.1:7101
+  tidelog acl grant shop read,write --keys shop/ --resources shop/ --cluster 127.0.0.1:7101
+  tidelog acl grant monitor observe --cluster 127.0.0.1:7101
+
+--log, --key and --resource take one name. Their plurals take a prefix, and an empty one covers all names. No right includes another one, except admin.";
+const REVOKE_EXAMPLES: &str = "Examples:
+  tidelog acl grant intern read,append --log orders --cluster 127.0.0.1:7101
+  tidelog acl revoke intern append --log orders --cluster 127.0.0.1:7101
+  tidelog acl revoke intern --cluster 127.0.0.1:7101
+
+With rights, exactly these grants end. Without, the client itself is revoked: it loses all rights, and every certificate with its \
+name is refused. In both cases the nodes close its connections. The rights of security.admins are not grants.";
+const REINSTATE_EXAMPLES: &str = "Example:
+  tidelog acl reinstate intern --cluster 127.0.0.1:7101
+
+Every valid certificate with this name counts again, also a stolen one. The earlier grants do not come back.";
+const LIST_EXAMPLES: &str = "Example:
+  tidelog acl list --cluster 127.0.0.1:7101 --output json
+
+The clients in security.admins of the nodes need no grant, and are not listed.";
+pub(crate) const QUOTA_EXAMPLES: &str = "Examples:
+  tidelog quota set shop --connections 16 --bytes-per-second 20MB --logs 10 --cluster 127.0.0.1:7101
+  tidelog quota set '*' --keys 1000 --leases none --cluster 127.0.0.1:7101
+  tidelog quota list --cluster 127.0.0.1:7101
+
+A limit of '*' holds for each client that has none of its own. The value none removes a limit. A lower limit deletes nothing. \
+Without a limit, a client gets a fair share.";
+
+/// The time between two calls of the nodes that are to confirm a change.
+const ASK_EVERY: Duration = Duration::from_millis(50);
+
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum AclCommand {
+    /// Grant rights to a client
+    #[command(after_help = GRANT_EXAMPLES, mut_arg("rights", |rights| rights.required(true)))]
+    Grant(RightsArgs),
+    /// Revoke rights of a client, or block it
+    #[command(after_help = REVOKE_EXAMPLES)]
+    Revoke(RightsArgs),
+    /// Let a revoked client connect again
+    #[command(after_help = REINSTATE_EXAMPLES)]
+    Reinstate(ChangeArgs),
+    /// List the clients and their rights
+    #[command(after_help = LIST_EXAMPLES)]
+    List(ListArgs),
+}
+
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum QuotaCommand {
+    /// Set limits of a client
+    #[command(after_help = QUOTA_EXAMPLES)]
+    Set(Box<QuotaArgs>),
+    /// List the limits
+    #[command(after_help = QUOTA_EXAMPLES)]
+    List(ListArgs),
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct ListArgs {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct ChangeArgs {
+    /// The name in the client's certificate
+    #[arg(value_name = "CLIENT", value_parser = |name: &str| if name == EVERY_CLIENT { Ok(name.into()) } else { flag::principal(name) })]
+    name: String,
+    /// How long to wait until all nodes have confirmed the change
+    #[arg(long, value_name = "D", default_value = "5s", value_parser = flag::duration)]
+    wait: Duration,
+    #[command(flatten)]
+    common: ListArgs,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Verb {
+    /// Read logs, keys or the holders of resources
+    Read,
+    /// Append to logs
+    Append,
+    /// Create, alter, trim, seal, fence and delete logs, and set their cursors
+    Own,
+    /// Change keys, or hold resources and tasks
+    Write,
+    /// See the state of the cluster, without records and keys
+    Observe,
+    /// Everything
+    Admin,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct RightsArgs {
+    #[command(flatten)]
+    change: ChangeArgs,
+    /// The rights, separated by commas
+    #[arg(value_name = "RIGHTS", value_delimiter = ',')]
+    rights: Vec<Verb>,
+    /// For the log with this name
+    #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "logs")]
+    log: Option<tidelog_types::LogName>,
+    /// For this key. Lists and watches need --keys
+    #[arg(long, value_name = "KEY", requires = "rights", conflicts_with = "keys")]
+    key: Option<String>,
+    /// For the resource or the group of tasks with this name
+    #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "resources")]
+    resource: Option<String>,
+    /// For the logs whose names begin with this
+    #[arg(long, value_name = "PREFIX", requires = "rights")]
+    logs: Option<String>,
+    /// For the keys that begin with this
+    #[arg(long, value_name = "PREFIX", requires = "rights")]
+    keys: Option<String>,
+    /// For the resources and groups of tasks whose names begin with this
+    #[arg(long, value_name = "PREFIX", requires = "rights")]
+    resources: Option<String>,
+}
+
+impl RightsArgs {
+    /// Pairs each right with each name or prefix that it applies to. All of them must be used.
+    fn grants(&self) -> Result<Vec<Grant>, Failure> {
+        let misfit = || {
+            Failure::usage("the rights and the names do not fit each other")
+                .advise("give --log or --logs with read, append or own; --key, --keys, --resource or --resources with read or write; none with observe or admin")
+        };
+        let log = self.log.as_ref().map(ToString::to_string);
+        let flags = [
+            (&log, &self.logs),
+            (&self.key, &self.keys),
+            (&self.resource, &self.resources),
+            (&None, &Some(String::new())),
+        ];
+        let names = flags.map(|(exact, prefix)| Some((exact.as_ref().or(prefix.as_ref())?, exact.is_some())));
+        let (mut grants, mut unused) = (Vec::new(), names.map(|name| name.is_some()));
+        for verb in &self.rights {
+            let rights: &[(usize, Right)] = match verb {
+                Verb::Read => &[(0, Right::ReadLogs), (1, Right::ReadKeys), (2, Right::ReadResources)],
+                Verb::Append => &[(0, Right::AppendLogs)],
+                Verb::Own => &[(0, Right::OwnLogs)],
+                Verb::Write => &[(1, Right::WriteKeys), (2, Right::WriteResources)],
+                Verb::Observe => &[(3, Right::Observe)],
+                Verb::Admin => &[(3, Right::Admin)],
+            };
+            let before = grants.len();
+            for &(flag, right) in rights {
+                unused[flag] = false;
+                grants.extend(names[flag].map(|(name, is_exact)| Grant {
+                    right,
+                    name: name.clone(),
+                    is_exact,
+                }));
+            }
+            if grants.len() == before {
+                return Err(misfit());
+            }
+        }
+        if unused[..3].contains(&true) { Err(misfit()) } else { Ok(grants) }
+    }
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct QuotaArgs {
+    #[command(flatten)]
+    change: ChangeArgs,
+    /// Connections to each shard
+    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    connections: Option<Limit<u64>>,
+    /// Bytes of requests and answers per second, at each shard. A faster client is slowed down
+    #[arg(long, value_name = "BYTES", value_parser = flag::bytes_limit)]
+    bytes_per_second: Option<Limit<u64>>,
+    /// Logs that the client has created
+    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    logs: Option<Limit<u64>>,
+    /// Partitions of these logs
+    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    partitions: Option<Limit<u64>>,
+    /// Open sessions in each partition
+    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    sessions: Option<Limit<u64>>,
+    /// Keys that the client has written last
+    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    keys: Option<Limit<u64>>,
+    /// Leases, and memberships of groups
+    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    leases: Option<Limit<u64>>,
+}
+
+pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
+    match command {
+        AclCommand::Grant(args) => {
+            let grants = args.grants()?;
+            args.change.apply(&format!("has {}", listed(&grants)), AccountChange::Grant(grants))
+        }
+        AclCommand::Revoke(args) if args.rights.is_empty() => {
+            if args.change.common.cluster.tls.client_name().as_ref() == Some(&args.change.name) {
+                return Err(Failure::usage("a client cannot revoke itself")
+                    .advise("use the certificate of another admin"));
+            }
+            if !args.change.common.accounts()?.iter().any(|it| it.name == args.change.name) {
+                logging::say(
+                    "warning: this client has no grants. Check its name, and remove it from security.admins if it is there",
+                );
+            }
+            args.change.apply("is revoked", AccountChange::Revoke)
+        }
+        AclCommand::Revoke(args) => {
+            let (grants, name) = (args.grants()?, &args.change.name);
+            let held = args
+                .change
+                .common
+                .accounts()?
+                .into_iter()
+                .find(|it| it.name == *name)
+                .unwrap_or_default()
+                .grants;
+            // The operator must not believe that a right has ended which another grant still gives.
+            let overlaps = |kept: &&Grant| {
+                let mut same = grants.iter().filter(|it| it.right == kept.right);
+                kept.right == Right::Admin
+                    || same.any(|it| kept.covers(it.name.as_bytes()) || it.covers(kept.name.as_bytes()))
+            };
+            for kept in held.iter().filter(|it| !grants.contains(it)).filter(overlaps) {
+                logging::say(&format!("warning: client {name} keeps {kept}"));
+            }
+            let had =
+                if grants.iter().any(|it| held.contains(it)) { "no longer has" } else { "did not have" };
+            args.change
+                .apply(&format!("{had} the grant {}", listed(&grants)), AccountChange::Withdraw(grants))
+        }
+        AclCommand::Reinstate(args) => args.apply("may connect", AccountChange::Reinstate),
+        AclCommand::List(args) => {
+            args.list("with rights or a revocation", |Account { name, revoked, grants, .. }| {
+                let each = grants.iter().map(
+                    |it| json!({ "right": it.right, (if it.is_exact { "name" } else { "prefix" }): it.name }),
+                );
+                let json = json!({ "name": name, "revoked": revoked, "grants": Vec::from_iter(each) });
+                (json, if *revoked { "revoked".into() } else { listed(grants) })
+            })
+        }
+    }
+}
+
+pub(crate) fn run_quota(command: QuotaCommand) -> Result<Exit, Failure> {
+    match command {
+        QuotaCommand::Set(args) => {
+            let all = [
+                (Quota::Connections, args.connections),
+                (Quota::BytesPerSecond, args.bytes_per_second),
+                (Quota::Logs, args.logs),
+                (Quota::Partitions, args.partitions),
+                (Quota::Sessions, args.sessions),
+                (Quota::Keys, args.keys),
+                (Quota::Leases, args.leases),
+            ];
+            let limits = Vec::from_iter(all.into_iter().filter_map(|(quota, limit)| Some((quota, limit?.0))));
+            if limits.is_empty() {
+                return Err(
+                    Failure::usage("no limit is given").advise("`tidelog quota set --help` lists them")
+                );
+            }
+            args.change.apply("has its new quota", AccountChange::Limit(limits))
+        }
+        QuotaCommand::List(args) => args.list("with a quota", |Account { name, quotas, .. }| {
+            (
+                json!({ "name": name, "quotas": quotas }),
+                listed(quotas.iter().map(|(quota, limit)| format!("{limit} {quota}"))),
+            )
+        }),
+    }
+}
+
+fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
+    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(", ")
+}
+
+impl ListArgs {
+    fn accounts(&self) -> Result<Vec<Account>, Failure> {
+        let mut accounts =
+            super::consistent_core(&self.cluster)?.accounts().wait().map_err(Failure::failed)?;
+        accounts.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(accounts)
+    }
+
+    /// Prints the accounts for which `show` has any text.
+    fn list(
+        &self,
+        which: &str,
+        show: impl Fn(&Account) -> (serde_json::Value, String),
+    ) -> Result<Exit, Failure> {
+        let accounts = self.accounts()?;
+        let lines = Vec::from_iter(
+            accounts.iter().map(|it| (&it.name, show(it))).filter(|(_, (_, text))| !text.is_empty()),
+        );
+        let printed = lines
+            .iter()
+            .try_for_each(|(name, (json, text))| self.output.print(json, format!("{name}: {text}")));
+        let printed = printed
+            .and_then(|()| self.output.sum_up(format!("{} {which}", count(lines.len() as u64, "client"))));
+        allow_closed_stdout(printed.map(|()| Exit::Done).map_err(Failure::from))
+    }
+}
+
+impl ChangeArgs {
+    /// Makes a change, and waits until every member enforces it. `result` follows the client's name in the last line.
+    fn apply(&self, result: &str, change: AccountChange) -> Result<Exit, Failure> {
+        let ChangeArgs { name, wait, common: ListArgs { cluster, output } } = self;
+        let client = cluster.connect()?;
+        let version =
+            client.consistent_core().change_account(name, change).wait().map_err(Failure::failed)?;
+        let until = clock::now().after(*wait);
+        let (confirmed, unconfirmed) = loop {
+            let lines = roll_call::members(&client, &cluster.cluster, roll_call::QUICK)?;
+            let confirms = |node: &NodeId| {
+                lines.iter().any(|it| it.status.node == *node && it.status.map_version >= Some(version))
+            };
+            let members = roll_call::of_core(&lines).unwrap_or_else(|| client.nodes().into_keys().collect());
+            let (confirmed, unconfirmed): (Vec<_>, Vec<_>) = members.into_iter().partition(confirms);
+            if unconfirmed.is_empty() || clock::now() >= until {
+                break (confirmed, unconfirmed);
+            }
+            std::thread::park_timeout(ASK_EVERY);
+        };
+        output.print(
+            &json!({ "name": name, "version": version, "confirmed": confirmed, "unconfirmed": unconfirmed }),
+            format!("client {name} {result}, confirmed by {}", count(confirmed.len() as u64, "node")),
+        )?;
+        if unconfirmed.is_empty() {
+            return Ok(Exit::Done);
+        }
+        let nodes = listed(unconfirmed.iter().map(|node| format!("node {node}")));
+        Err(Failure::failed(format!("the change is committed, but not confirmed by {nodes}"))
+            .advise("such a node follows the old rights until it reaches another node. Stop it, or give the command again when it is back"))
+    }
+}

@@ -1,0 +1,484 @@
+//! `tidelog backup` and `tidelog restore`. The crate `tidelog-backup` does the work.
+
+use super::ClusterArgs;
+use crate::failure::{Exit, Failure};
+use crate::flag::{self, Limit};
+use crate::output::{OutputArgs, about, count, iso_time};
+use crate::progress::CopyProgress;
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
+use tidelog::RequestError;
+use tidelog_backup::{
+    BackupKind, BackupOptions, Error, Identities, ListedBackup, NodeSpace, PruneOptions, Recipient,
+    RestoreOptions, RestoreOutcome, Span, Store, Summary, block_on,
+};
+use tidelog_net::Client;
+use tidelog_runner::clock;
+use tidelog_types::{LogName, ReplicatedMs};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog backup create --to backups --cluster 127.0.0.1:7101
+  tidelog backup list --from backups
+  tidelog backup verify --from backups
+  tidelog backup prune --from backups --keep 14d";
+const CREATE_EXAMPLES: &str = "Examples:
+  tidelog backup create --to backups --cluster 127.0.0.1:7101
+  tidelog backup create --to s3://bucket/tidelog --rate 50MiB --cluster 127.0.0.1:7101
+
+The backup has every record that was acknowledged before it began. It copies only the records that the destination lacks, so \
+the same command also continues a backup that was interrupted.
+
+S3 takes its settings from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT.";
+const LIST_EXAMPLES: &str = "Examples:
+  tidelog backup create --to backups --cluster 127.0.0.1:7101
+  tidelog backup list --from backups";
+const VERIFY_EXAMPLES: &str = "Examples:
+  tidelog backup create --to backups --cluster 127.0.0.1:7101
+  tidelog backup verify --from backups
+  tidelog backup verify --from backups --backup 1
+
+The exit code is 1 if a file is missing or damaged.";
+const PRUNE_EXAMPLES: &str = "Examples:
+  tidelog backup create --to backups --cluster 127.0.0.1:7101
+  tidelog backup prune --from backups --keep 14d --dry-run
+  tidelog backup prune --from backups --keep 14d
+
+The newest complete backup always stays. The command may run beside a backup, and may be killed at any time.";
+pub(crate) const RESTORE_EXAMPLES: &str = "Examples:
+  tidelog backup create --to backups --cluster 127.0.0.1:7101
+  tidelog restore --from backups --log default --as copy --dry-run --cluster 127.0.0.1:7101
+  tidelog restore --from backups --log default --as copy --cluster 127.0.0.1:7101
+  tidelog restore --from backups --log default --as earlier --until 10min --cluster 127.0.0.1:7101
+
+Without --log, all logs, keys and rights are restored, and the cluster must be new. Files, space and clocks are checked before anything \
+changes. The same command continues a restore that was interrupted, and --abort gives it up.";
+
+/// The most items of a list that the text names.
+const NAMED_MAX: usize = 10;
+/// The time that an interrupted backup has to release its holds.
+const RELEASE_TIME: Duration = Duration::from_secs(10);
+
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum Command {
+    /// Copy the logs, cursors, keys, rights and states of a running cluster to a directory or to S3
+    #[command(after_help = CREATE_EXAMPLES)]
+    Create(CreateArgs),
+    /// List the backups in a destination, and the offsets and times that they can restore
+    #[command(after_help = LIST_EXAMPLES)]
+    List(FromArgs),
+    /// Read every byte of the backups in a destination, and name the files that are missing or damaged
+    #[command(after_help = VERIFY_EXAMPLES)]
+    Verify {
+        #[command(flatten)]
+        destination: FromArgs,
+        /// Verify only the backup with this number
+        #[arg(long, value_name = "N")]
+        backup: Option<u64>,
+        #[command(flatten)]
+        keys: IdentityArgs,
+    },
+    /// Remove old backups, and the files that no other backup needs
+    #[command(after_help = PRUNE_EXAMPLES)]
+    Prune(PruneArgs),
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct CreateArgs {
+    /// The destination of the backups: a directory, or s3://BUCKET/PREFIX
+    #[arg(long, value_name = "DESTINATION")]
+    to: String,
+    /// Read at most this many bytes in a second
+    #[arg(long, value_name = "B|none", default_value = "none", value_parser = flag::bytes_limit)]
+    rate: Limit<u64>,
+    /// Leave these logs out, such as one with a partition that is not served. The backup is marked as partial
+    #[arg(long, value_name = "A,B", value_delimiter = ',')]
+    skip: Vec<String>,
+    /// Encrypt for these public keys of age. The secret key of any one can restore the backup
+    #[arg(long, value_name = "KEY,KEY", value_delimiter = ',')]
+    encrypt_to: Vec<Recipient>,
+    /// Save what the surviving nodes have, without a majority. The backup is marked as stale
+    #[arg(long)]
+    stale: bool,
+    /// Take an extra copy: it releases no trim that waits for a backup, and does not count as the cluster's last backup
+    #[arg(long)]
+    copy_only: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct FromArgs {
+    /// The destination of the backups: a directory, or s3://BUCKET/PREFIX
+    #[arg(long, value_name = "DESTINATION")]
+    from: String,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct IdentityArgs {
+    /// The file with the secret keys for encrypted backups, as age-keygen writes it
+    #[arg(long, value_name = "FILE")]
+    identity: Option<PathBuf>,
+}
+
+impl IdentityArgs {
+    fn open(&self, destination: &str) -> Result<Store, Failure> {
+        let read = |path: &PathBuf| {
+            let keys = std::fs::read(path).and_then(|file| Identities::parse(&file));
+            keys.map_err(|error| Failure::usage(format!("--identity {}: {error}", path.display())))
+        };
+        Ok(Store::open(destination, false)?
+            .decrypting(self.identity.as_ref().map(read).transpose()?.unwrap_or_default()))
+    }
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct PruneArgs {
+    #[command(flatten)]
+    destination: FromArgs,
+    /// Keep what a restore to any moment of this time needs. The time counts back from the newest backup
+    #[arg(long, value_name = "D", value_parser = flag::duration)]
+    keep: Duration,
+    /// Give up these backups, if their manifests are missing or damaged
+    #[arg(long, value_name = "N,M", value_delimiter = ',')]
+    forget: Vec<u64>,
+    /// Print what would be removed, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct RestoreArgs {
+    /// The destination of the backups: a directory, or s3://BUCKET/PREFIX
+    #[arg(long, value_name = "DESTINATION", required_unless_present = "abort")]
+    from: Option<String>,
+    /// The number of the backup. The default is the newest complete one
+    #[arg(long, value_name = "N")]
+    backup: Option<u64>,
+    /// Restore only this log, and no keys. The cluster may have other logs
+    #[arg(long, value_name = "NAME")]
+    log: Option<LogName>,
+    /// Give that log another name
+    #[arg(long = "as", value_name = "NEW", requires = "log")]
+    new_name: Option<LogName>,
+    /// Restore the logs as of this time: `2026-03-01T12:00:00Z`, or a time ago (`10min`). Keys and cursors come from the last backup before it
+    #[arg(long, value_name = "TIME", value_parser = flag::time)]
+    until: Option<ReplicatedMs>,
+    /// Go on although records are in no backup, or their files are missing
+    #[arg(long)]
+    allow_gaps: bool,
+    /// Restore a log that has a state although no replica runs its state machine. Later backups do not contain that state
+    #[arg(long)]
+    allow_missing_state: bool,
+    /// Give the present time to records whose timestamps lie in the future
+    #[arg(long)]
+    clamp_times: bool,
+    /// Begin although a disk may get full
+    #[arg(long)]
+    ignore_space: bool,
+    /// Make all checks, print the plan, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Give up: delete the logs that are being restored, or only the one that --log or --as names
+    #[arg(long, conflicts_with = "dry_run")]
+    abort: bool,
+    #[command(flatten)]
+    keys: IdentityArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(clap::Args, Debug)]
+struct ClientArgs {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Time for each request to the cluster, retries included
+    #[arg(long, value_name = "D", default_value = "30s", value_parser = flag::positive_duration)]
+    timeout: Duration,
+}
+
+impl ClientArgs {
+    fn connect(&self) -> Result<Client, Failure> {
+        Client::connect(self.cluster.options()?.timeout(self.timeout)).map_err(Failure::failed)
+    }
+}
+
+const REPEAT: &str =
+    "check the nodes with `tidelog status`, and run the same command again: it goes on where it has stopped";
+const WHOLE: &str = "`tidelog backup verify` shows which backups are whole, and --backup selects one. If none is, move the damaged files away, and restore with --allow-gaps";
+const UNREADABLE: &str =
+    "--skip leaves out a log that stays unreadable, and --stale saves nodes that have no majority";
+
+fn may_pass(error: &Error) -> bool {
+    matches!(error, Error::Cluster { error, .. } if !error.is_denied() && !matches!(error.refusal(), Some(RequestError::Invalid { .. })))
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        let failure = Failure::failed(&error);
+        match error {
+            Error::Store { destination, .. } if destination.starts_with("s3://") => failure.advise(
+                "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT. An endpoint without TLS needs AWS_ALLOW_HTTP=true",
+            ),
+            Error::Store { .. } => failure.advise("check the path, its permissions and its free space"),
+            Error::Damaged { .. } => failure.advise(WHOLE),
+            Error::Refused(_) => failure,
+            _ if may_pass(&error) => failure.advise(REPEAT),
+            Error::Cluster { .. } => failure,
+        }
+    }
+}
+
+pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
+    match command {
+        Command::Create(args) => create(&args),
+        Command::List(destination) => list(&destination),
+        Command::Verify { destination, backup, keys } => verify(&destination, backup, &keys),
+        Command::Prune(args) => prune(args),
+    }
+}
+
+fn create(args: &CreateArgs) -> Result<Exit, Failure> {
+    let (client, store) = (args.client.connect()?, Store::open(&args.to, true)?);
+    let options = BackupOptions {
+        rate: args.rate.0.and_then(NonZeroU64::new),
+        skip: args.skip.clone(),
+        recipients: args.encrypt_to.clone(),
+        stale: args.stale,
+        copy_only: args.copy_only,
+    };
+    let ((interrupt, interrupted), (running, ended)) =
+        (futures_channel::oneshot::channel::<()>(), std::sync::mpsc::channel::<()>());
+    let _undo = crate::interrupted::undo(move || {
+        drop(interrupt);
+        _ = ended.recv_timeout(RELEASE_TIME);
+    })?;
+    let interrupted = pin!(async { _ = interrupted.await });
+    let created =
+        block_on(tidelog_backup::create(&client, &store, &options, &CopyProgress::new(), interrupted));
+    drop(running);
+    let created = created.map_err(|error| match may_pass(&error) {
+        true => Failure::failed(&error).advise(format!("{REPEAT}. {UNREADABLE}")),
+        false => error.into(),
+    })?;
+    warn(&created.warnings);
+    warn(&created.gaps);
+    if !created.gaps.is_empty() {
+        crate::logging::say("  next: back up more often, or run `tidelog log alter NAME --wait-for-backup`");
+    }
+    for log in args.skip.iter().filter(|log| !created.left_out.contains(log)) {
+        crate::logging::say(&format!(
+            "warning: --skip {log} has no effect, because the cluster has no such log"
+        ));
+    }
+    for log in &created.left_out {
+        let why =
+            if args.skip.contains(log) { "" } else { ", because it was being created, deleted or restored" };
+        args.output.sum_up(format!("the log {log} is left out{why}"))?;
+    }
+    let (number, totals, new) = (created.summary.backup, totals(&created.summary), about(created.new_bytes));
+    args.output
+        .print(&created, format!("backup {number} is in {}: {totals}, of which {new} are new", args.to))?;
+    Ok(Exit::Done)
+}
+
+fn totals(summary: &Summary) -> String {
+    let kind = match summary.kind {
+        BackupKind::Complete => "",
+        BackupKind::Partial => "PARTIAL, ",
+        BackupKind::Stale => "STALE, ",
+    };
+    format!(
+        "{kind}{}, {}, {}",
+        count(summary.logs.len() as u64, "log"),
+        count(summary.records, "record"),
+        about(summary.bytes)
+    )
+}
+
+/// The first items of a list, and the number of the others.
+fn abbreviate(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
+    let mut items = items.into_iter();
+    let mut named = Vec::from_iter(items.by_ref().take(NAMED_MAX).map(|item| item.to_string()));
+    named.extend(Some(items.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")));
+    named.join(separator)
+}
+
+fn warn(sentences: &[impl std::fmt::Display]) {
+    if !sentences.is_empty() {
+        crate::logging::say(&format!("warning: {}", abbreviate(sentences, "\nwarning: ")));
+    }
+}
+
+/// Prints backups, and what they can restore. `words` describes one without faults. Returns the number of the others.
+fn print_backups(
+    output: OutputArgs,
+    backups: &[ListedBackup],
+    words: fn(&Summary) -> String,
+) -> Result<u64, Failure> {
+    let mut logs = std::collections::BTreeMap::<&str, Vec<&Span>>::new();
+    for backup @ ListedBackup { summary, faults, gaps, restorable } in backups {
+        if !gaps.is_empty() {
+            output.sum_up(format!("  {}", abbreviate(gaps, "\n  ")))?;
+        }
+        let words = if faults.is_empty() {
+            words(summary)
+        } else {
+            format!("is damaged:\n  {}", abbreviate(faults, "\n  "))
+        };
+        output.print(backup, format!("backup {} {words}", summary.backup))?;
+        restorable.iter().for_each(|span| logs.entry(&span.log).or_default().push(span));
+    }
+    for (log, mut spans) in logs {
+        spans.sort_by_key(|span| (span.start == span.end, std::cmp::Reverse(span.backups[1])));
+        let lines =
+            spans.iter().map(|Span { partition, start, end, backups: [first, last], until_ms, .. }| {
+                let backups = if first == last {
+                    format!("backup {last}")
+                } else {
+                    format!("the backups {first} to {last}")
+                };
+                let times = match *until_ms {
+                    Some([0, last]) => format!(", --until from its first record to {}", iso_time(last)),
+                    Some([first, last]) => format!(", --until {} to {}", iso_time(first), iso_time(last)),
+                    None => String::new(),
+                };
+                format!("partition {partition}: offsets {start}..{end} from {backups}{times}")
+            });
+        output.sum_up(format!("the log {log} can be restored:\n  {}", abbreviate(lines, "\n  ")))?;
+    }
+    Ok(backups.iter().filter(|backup| !backup.faults.is_empty()).count() as u64)
+}
+
+fn list(FromArgs { from, output }: &FromArgs) -> Result<Exit, Failure> {
+    let backups = block_on(tidelog_backup::list(&Store::open(from, false)?))?;
+    let damaged = print_backups(*output, &backups, |summary @ Summary { cluster, cluster_name, .. }| {
+        let (began, totals, logs) =
+            (iso_time(summary.began_ms), totals(summary), abbreviate(&summary.logs, ", "));
+        let keys =
+            String::from_iter(summary.recipients.iter().map(|key| format!(", encrypted for {key:.62}")));
+        format!("of cluster {cluster_name:?} ({cluster}), begun at {began}: {totals} ({logs}){keys}")
+    })?;
+    output.sum_up(format!("{from} has {}", count(backups.len() as u64, "backup")))?;
+    match damaged {
+        0 => Ok(Exit::Done),
+        _ => Err(Failure::failed(format!("{} cannot be read", count(damaged, "manifest"))).advise(
+            "put the files back, or take a backup and give them up with `tidelog backup prune --forget`",
+        )),
+    }
+}
+
+fn verify(
+    FromArgs { from, output }: &FromArgs,
+    backup: Option<u64>,
+    keys: &IdentityArgs,
+) -> Result<Exit, Failure> {
+    let backups = block_on(tidelog_backup::verify(&keys.open(from)?, backup, &CopyProgress::new()))?;
+    if keys.identity.is_none() && backups.iter().any(|it| !it.summary.recipients.is_empty()) {
+        warn(&["encrypted files were checked only by their checksums: --identity also decrypts them"]);
+    }
+    match print_backups(*output, &backups, |summary| format!("is whole: {}", totals(summary)))? {
+        0 => Ok(Exit::Done),
+        damaged => Err(Failure::failed(format!("{} cannot be restored in full", count(damaged, "backup")))
+            .advise("delete the damaged files, and run `tidelog backup create`: it copies the records again that the cluster still has. `tidelog backup prune --forget` gives up a lost manifest")),
+    }
+}
+
+fn prune(
+    PruneArgs { destination: FromArgs { from, output }, keep, forget, dry_run }: PruneArgs,
+) -> Result<Exit, Failure> {
+    let now_ms = u64::try_from(clock::wall().as_millis()).unwrap_or(0);
+    let (store, options) = (Store::open(&from, false)?, PruneOptions { keep, now_ms, forget, dry_run });
+    let pruned = block_on(tidelog_backup::prune(&store, &options, &CopyProgress::new()))?;
+    let [removed, kept] = [&pruned.removed, &pruned.kept].map(|numbers| match numbers.len() as u64 {
+        0 => "no backup".into(),
+        all => format!("{} ({})", count(all, "backup"), abbreviate(numbers, ", ")),
+    });
+    let (verb, files) = (if dry_run { "would remove" } else { "removed" }, count(pruned.files, "file"));
+    output.print(
+        &pruned,
+        format!("{verb} {removed} and {files} with {}; {from} keeps {kept}", about(pruned.bytes)),
+    )?;
+    Ok(Exit::Done)
+}
+
+pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
+    let RestoreArgs { backup, until, allow_gaps, clamp_times, ignore_space, dry_run, output, .. } = args;
+    let (client, allow_missing_state) = (args.client.connect()?, args.allow_missing_state);
+    let log = args.log.map(|log| (log.to_string(), String::from(args.new_name.unwrap_or(log))));
+    let Some(from) = args.from.filter(|_| !args.abort) else {
+        let deleted =
+            block_on(tidelog_backup::abort_restore(&client, log.as_ref().map(|(_, name)| &**name)))?;
+        let words = if deleted.is_empty() {
+            "no restore is under way".into()
+        } else {
+            format!("deleted {}", abbreviate(&deleted, ", "))
+        };
+        output.print(&serde_json::json!({ "deleted": deleted }), words)?;
+        return Ok(Exit::Done);
+    };
+    let caller = args.client.cluster.tls.client_name();
+    let options = RestoreOptions {
+        caller,
+        backup,
+        log,
+        until,
+        allow_gaps,
+        allow_missing_state,
+        clamp_times,
+        ignore_space,
+        dry_run,
+    };
+    let restored =
+        block_on(tidelog_backup::restore(&client, &args.keys.open(&from)?, &options, &CopyProgress::new()));
+    let restored = restored.map_err(|error| match may_pass(&error) {
+        true => Failure::failed(&error).advise(format!("{REPEAT}. --abort gives the restore up")),
+        false => error.into(),
+    })?;
+    warn(&restored.warnings);
+    output.print(&restored, restore_words(&restored))?;
+    Ok(Exit::Done)
+}
+
+fn restore_words(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreOutcome) -> String {
+    if restored.was_restored {
+        return format!(
+            "backup {backup} was restored here before: no record and no key was written again. `tidelog log list` shows the logs that still need --resume-retention"
+        );
+    }
+    let logs = restored.logs.iter().map(|log| {
+        let (name, records, replicas) =
+            (&log.name, count(log.records, "record"), count(log.replicas.into(), "replica"));
+        let offsets = abbreviate(log.partitions.iter().map(|it| format!("{}..{}", it.start, it.end)), ", ");
+        let advice =
+            format!("; its retention is suspended until `tidelog log alter {name} --resume-retention`");
+        format!(
+            "{name}: {records} ({offsets}), {replicas}{}\n",
+            if log.retention_suspended { &advice } else { "" }
+        )
+    });
+    let nodes =
+        restored.nodes.iter().filter(|_| *dry_run).map(|NodeSpace { node, needed_bytes, room_bytes }| {
+            let room = room_bytes
+                .map_or("has not reported its space".into(), |room| format!("has space for {}", about(room)));
+            format!("node {node} gets {}, and {room}\n", about(*needed_bytes))
+        });
+    let base = restored.base.map(|base| format!("starts, cursors and keys are those of backup {base}\n"));
+    let counts = [
+        count(restored.logs.len() as u64, "log"),
+        count(restored.keys, "key"),
+        count(restored.accounts, "account"),
+    ];
+    let verb = if *dry_run { "would be" } else { "is" };
+    logs.chain(nodes)
+        .chain(base)
+        .chain([format!("backup {backup} {verb} restored: {}", counts.join(", "))])
+        .collect()
+}

@@ -1,0 +1,73 @@
+//! `tidelog bench`: measurements.
+
+mod compare;
+mod isolation;
+mod merge;
+pub(crate) mod node;
+mod place;
+mod report;
+mod storage;
+mod suite;
+mod workload;
+
+use crate::failure::{Exit, Failure};
+use tidelog_runner::BenchError;
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog bench suite --dir .
+  tidelog bench append --dir . --payload 1KiB --rate 20000 --save before.json
+  tidelog bench sweep --dir . --nodes 3 --profile nvme
+
+With --dir, a run starts nodes of its own. With --cluster, it creates a log of its own on a running cluster. It removes \
+both at its end, and at Ctrl-C.";
+
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum Command {
+    #[command(flatten)]
+    Workload(Box<workload::Workload>),
+    /// Run all workloads on this host, and write a result file and an HTML page
+    #[command(after_help = suite::EXAMPLES)]
+    Suite(Box<suite::Args>),
+    /// Count the bytes read and written, the memory and the start of a WAL that keeps much data
+    #[command(after_help = storage::EXAMPLES)]
+    Storage(storage::Args),
+    /// Measure the latency of a modest client beside the floods of a hostile one
+    #[command(after_help = isolation::EXAMPLES)]
+    Isolation(isolation::Args),
+    /// Compare two result files, or let two configurations or programs take turns
+    #[command(after_help = compare::EXAMPLES)]
+    Compare(compare::Args),
+    /// Add up the results of load generators that ran at the same time
+    #[command(after_help = merge::EXAMPLES)]
+    Merge(merge::Args),
+    /// Draw result files as one HTML page with plots
+    #[command(after_help = report::EXAMPLES)]
+    Report(report::Args),
+}
+
+pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
+    match command {
+        Command::Workload(workload) => workload.run(),
+        Command::Suite(args) => suite::run(&args),
+        Command::Storage(args) => storage::run(args),
+        Command::Isolation(args) => isolation::run(&args),
+        Command::Compare(args) => compare::run(args),
+        Command::Merge(args) => merge::run(&args),
+        Command::Report(args) => report::run(args),
+    }
+}
+
+impl From<BenchError> for Failure {
+    fn from(error: BenchError) -> Failure {
+        match error {
+            BenchError::Config(error) => error.into(),
+            BenchError::Options(_) | BenchError::NotBuilt { .. } => Failure::usage(error),
+            BenchError::Results { .. } => {
+                Failure::failed(error).advise("give a file that `tidelog bench … --save FILE` has written")
+            }
+            BenchError::Space { .. } | BenchError::Full(_) => Failure::failed(error)
+                .advise("free some space, name another --dir, or make the log or wal.segment_size smaller"),
+            _ => Failure::failed(error),
+        }
+    }
+}

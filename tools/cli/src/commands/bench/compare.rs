@@ -1,0 +1,173 @@
+//! `tidelog bench compare`: two result files, or two subjects that take turns.
+
+use crate::failure::{Exit, Failure};
+use crate::interrupted;
+use crate::output::OutputArgs;
+use crate::progress::Bar;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::waitpid;
+use nix::unistd::Pid;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, PoisonError};
+use tidelog_runner::compare::{Comparison, PAIRS_MAX, PAIRS_MIN, take_turns};
+use tidelog_runner::{Report, Results};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog bench compare default tuned.toml -- append --dir . --closed 256
+  tidelog bench compare default wal.in_flight=2 --pairs 80 -- append --dir .
+  tidelog bench compare program:old/tidelog default -- append --dir . --closed 16
+  tidelog bench compare monday.json friday.json
+
+With a workload after `--`, A and B take turns in rounds of 0.3 s; the workload's --seconds and --warmup change that. \
+This is the sharp way. A and B are `default`, or lists with commas of: a profile's name or file, KEY=VALUE, config:FILE \
+and program:PATH.
+
+Without a workload, A and B are files of `--save`. The machine may have changed between two runs, so only large \
+differences show.
+
+The exit code is 0 with any verdict. Scripts read `verdict` from --output json.";
+
+/// The workloads that can measure a single round.
+const WORKLOADS: [&str; 6] = ["append", "read", "tail", "mixed", "failover", "recovery"];
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The reference: a result file, or a subject if a workload follows
+    a: String,
+    /// The result file or subject that is compared with A
+    b: String,
+    /// With a workload: number of rounds of each side. Four times as many show half the difference
+    #[arg(long, value_name = "N", default_value_t = 40, requires = "workload", value_parser = clap::value_parser!(u32).range(i64::from(PAIRS_MIN)..=i64::from(PAIRS_MAX)))]
+    pairs: u32,
+    /// With result files: by how much the machine's speed may differ between the two runs
+    #[arg(long, value_name = "PERCENT", default_value_t = 15, conflicts_with = "workload", value_parser = clap::value_parser!(u32).range(0..=1000))]
+    drift: u32,
+    #[command(flatten)]
+    output: OutputArgs,
+    /// A workload of `tidelog bench` with its flags
+    #[arg(last = true, value_name = "WORKLOAD")]
+    workload: Vec<String>,
+}
+
+pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
+    let comparison = if args.workload.is_empty() { of_files(&args)? } else { in_turns(&args)? };
+    args.output.print(&comparison, format_args!("A: {}\nB: {}\n{comparison}", args.a, args.b))?;
+    Ok(Exit::Done)
+}
+
+fn of_files(args: &Args) -> Result<Comparison, Failure> {
+    let load = |path: &str| {
+        Results::load(Path::new(path)).map_err(|error| {
+            Failure::from(error).advise("give two files of `--save`, or two subjects and `-- WORKLOAD`")
+        })
+    };
+    Ok(Comparison::of_runs(&load(&args.a)?.reports, &load(&args.b)?.reports, f64::from(args.drift))?)
+}
+
+fn in_turns(args: &Args) -> Result<Comparison, Failure> {
+    if !WORKLOADS.contains(&args.workload[0].as_str()) {
+        return Err(Failure::usage(format!("{:?} is no workload that can take turns", args.workload[0]))
+            .advise(format!("after `--`, write one of {}, and its flags", WORKLOADS.join(", "))));
+    }
+    let is_own =
+        |flag: &&String| matches!(flag.split('=').next(), Some("--save" | "--rounds" | "--output" | "-o"));
+    if let Some(flag) = args.workload.iter().find(is_own) {
+        return Err(Failure::usage(format!("{flag} is no flag for a workload that takes turns"))
+            .advise("leave it out; --pairs and --output go before `--`"));
+    }
+    let sides = [Side::parse(&args.a)?, Side::parse(&args.b)?];
+    let turns = take_turns(args.pairs, &Bar::new(), |side| sides[side].round(&args.workload))?;
+    Ok(Comparison::of_turns(&turns)?)
+}
+
+/// A program with the flags that configure its node.
+#[derive(PartialEq, Debug)]
+struct Side {
+    /// The text on the command line.
+    name: String,
+    /// `None` is this program.
+    program: Option<PathBuf>,
+    flags: Vec<String>,
+}
+
+impl Side {
+    fn parse(text: &str) -> Result<Side, Failure> {
+        let mut side = Side { name: text.to_owned(), program: None, flags: Vec::new() };
+        let mut profiles = Vec::new();
+        for part in text.split(',').filter(|part| *part != "default") {
+            match part.split_once(':') {
+                Some(("program", path)) => side.program = Some(path.into()),
+                Some(("config", path)) => side.flags.push(format!("--config={path}")),
+                _ if part.contains('=') => side.flags.push(format!("--set={part}")),
+                _ if part.ends_with(".json") => {
+                    return Err(Failure::usage(format!("{part} is a result file, which cannot take turns"))
+                        .advise("leave out `--` and the workload"));
+                }
+                _ => profiles.push(part),
+            }
+        }
+        side.flags.extend((!profiles.is_empty()).then(|| format!("--profile={}", profiles.join(","))));
+        Ok(side)
+    }
+
+    /// Measures one round in a new process, so that both sides begin alike.
+    fn round(&self, workload: &[String]) -> Result<Report, Failure> {
+        let program = self.program.clone().map_or_else(std::env::current_exe, Ok).map_err(Failure::failed)?;
+        // The action is registered before the child starts, and waits for its id, so no interruption misses the child.
+        let pid = Arc::new(Mutex::new(None));
+        let shared = Arc::clone(&pid);
+        let _undo = interrupted::undo(move || {
+            if let Some(pid) = *shared.lock().unwrap_or_else(PoisonError::into_inner) {
+                // The child removes its own files. An error means that it has ended already.
+                _ = kill(pid, Signal::SIGTERM).and_then(|()| waitpid(pid, None));
+            }
+        })?;
+        let mut starting = pid.lock().unwrap_or_else(PoisonError::into_inner);
+        let child = Command::new(&program)
+            .args(["bench", &workload[0], "--seconds=0.3", "--warmup=0.1"])
+            .args(&workload[1..])
+            .args(&self.flags)
+            .args(["--rounds=1", "--no-device", "--quiet", "--output=json"])
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .map_err(|error| {
+                Failure::usage(format!("cannot run {}: {error}", program.display()))
+                    .advise("after program:, write the path of a tidelog executable")
+            })?;
+        *starting = Some(Pid::from_raw(child.id().cast_signed()));
+        drop(starting);
+        let ended = child.wait_with_output().map_err(Failure::failed)?;
+        // A round that missed its rate has a report and exit code 1. Its latencies count.
+        serde_json::from_slice(&ended.stdout)
+            .ok()
+            .filter(|report: &Report| report.rounds.len() == 1)
+            .ok_or_else(|| {
+                let said = String::from_utf8_lossy(&ended.stderr);
+                let said = said.trim().trim_start_matches("error: ");
+                let message = match said {
+                    "" => format!("a round of {} gave no report ({})", self.name, ended.status),
+                    _ => format!("a round of {} failed: {said}", self.name),
+                };
+                let usage = ended.status.code() == Some(Exit::Usage.number().into());
+                if usage { Failure::usage(message) } else { Failure::failed(message) }
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_side_is_a_program_with_profiles_keys_and_a_configuration() {
+        let plain = Side::parse("default").unwrap();
+        assert!(plain.program.is_none() && plain.flags.is_empty());
+        let side = Side::parse("nvme,program:old/tidelog,wal.in_flight=2,config:n.toml,t.toml").unwrap();
+        assert_eq!(side.program, Some("old/tidelog".into()));
+        assert_eq!(side.flags, ["--set=wal.in_flight=2", "--config=n.toml", "--profile=nvme,t.toml"]);
+        assert_eq!(Side::parse("monday.json").unwrap_err().exit, Exit::Usage);
+    }
+}

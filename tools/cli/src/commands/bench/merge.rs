@@ -1,0 +1,56 @@
+//! `tidelog bench merge`: one result from the runs of several load generators.
+
+use super::workload::verdict;
+use crate::failure::{Exit, Failure};
+use crate::interrupted::prepare_to_write;
+use crate::output::{Output, OutputArgs, Printer};
+use std::path::PathBuf;
+use tidelog_runner::Results;
+use tidelog_runner::merge::merge;
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog bench merge load1.json load2.json load3.json --save all.json
+
+Each file comes from `tidelog bench append --cluster … --start-at TIME --save FILE`, with the same flags on each host. The \
+command adds the histograms of the seconds that all runs have.
+
+Exit code 1 if a run is there twice, has other settings, began more than 100 ms late, or had a clock more than 100 ms off the \
+cluster's, and if the rate was not reached.";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The result file of each generator
+    #[arg(value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
+    /// Write the sum as a result file, for `tidelog bench report`
+    #[arg(long, value_name = "FILE")]
+    save: Option<PathBuf>,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
+    let mut runs = Vec::new();
+    for path in &args.files {
+        let is_saved_to = |save: &PathBuf| {
+            save.canonicalize().is_ok_and(|save| path.canonicalize().is_ok_and(|it| it == save))
+        };
+        if args.save.as_ref().is_some_and(is_saved_to) {
+            return Err(Failure::usage(format!("--save would replace the run in {}", path.display()))
+                .advise("give another name"));
+        }
+        runs.extend(
+            Results::load(path)?.reports.into_iter().map(|report| (path.display().to_string(), report)),
+        );
+    }
+    args.save.as_deref().map(|path| prepare_to_write(path, Results::HEAD)).transpose()?;
+    let results = Results::new(vec![merge(&runs)?]);
+    args.save.as_deref().map(|path| results.save(path)).transpose()?;
+    let (mut out, report) = (Printer::new(), &results.reports[0]);
+    match args.output.output {
+        Output::Json => out.object(report)?,
+        Output::Text => out.line(report)?,
+    }
+    out.flush()?;
+    verdict(report).map(|()| Exit::Done)
+}

@@ -1,0 +1,130 @@
+//! `tidelog bench report`: result files as one HTML page, or as single SVG files.
+
+use crate::failure::{Exit, Failure};
+use crate::interrupted::prepare_to_write;
+use crate::output::{Output, OutputArgs, Printer};
+use std::path::{Path, PathBuf};
+use tidelog_runner::page::Page;
+use tidelog_runner::results::write_whole;
+use tidelog_runner::{Report, Results};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog bench report suite.json --out suite.html
+  tidelog bench report before.json after.json --out both.html
+  tidelog bench report report/report.json --svg plots --only timeline
+
+A result file comes from --save, from `bench suite` or from `demo`. Runs with the same workload and load stand side by \
+side. If two files have the same subject under the same load, each subject is named after its file.";
+
+/// The most reports on one page.
+const REPORTS_MAX: usize = 2000;
+
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("target").required(true).multiple(true))]
+pub(crate) struct Args {
+    /// Result files
+    #[arg(value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
+    /// Write the page to this file. It needs no network and no other file
+    #[arg(long, value_name = "FILE.html", group = "target")]
+    out: Option<PathBuf>,
+    /// Write each plot as an SVG file into this directory. The files suit light and dark pages
+    #[arg(long, value_name = "DIR", group = "target")]
+    svg: Option<PathBuf>,
+    /// Write only the SVG files whose names contain this text
+    #[arg(long, value_name = "TEXT", requires = "svg")]
+    only: Option<String>,
+    /// Title of the page
+    #[arg(long, value_name = "TEXT", default_value = "Tidelog benchmark")]
+    title: String,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
+    let loaded = args.files.iter().map(|path| Ok((path.as_path(), Results::load(path)?.reports)));
+    let reports = joined(loaded.collect::<Result<_, Failure>>()?);
+    if reports.len() > REPORTS_MAX {
+        let message =
+            format!("the files have {} reports, and a page has at most {REPORTS_MAX}", reports.len());
+        return Err(Failure::usage(message).advise("name fewer files"));
+    }
+    args.out.as_deref().map(|out| prepare_to_write(out, Page::HEAD)).transpose()?;
+
+    let page = Page::new(&args.title, &reports);
+    let mut files = Vec::from_iter(args.out.map(|path| (path, page.html())));
+    if let Some(dir) = &args.svg {
+        let only = args.only.as_deref().unwrap_or("");
+        let plots: Vec<_> = page.plots().iter().filter(|plot| plot.name.contains(only)).collect();
+        if plots.is_empty() {
+            let names: Vec<&str> = page.plots().iter().map(|plot| plot.name.as_str()).collect();
+            return Err(match names[..] {
+                [] => Failure::usage("the reports have nothing to plot").advise("use --out for their tables"),
+                _ => Failure::usage(format!("no plot has {only:?} in its name"))
+                    .advise(format!("choose from {}", names.join(", "))),
+            });
+        }
+        std::fs::create_dir_all(dir)
+            .map_err(|e| Failure::failed(format!("cannot create {}: {e}", dir.display())))?;
+        files.extend(plots.iter().map(|plot| (dir.join(format!("{}.svg", plot.name)), plot.svg.clone())));
+    }
+
+    files.iter().try_for_each(|(path, text)| write_whole(path, text.as_bytes()))?;
+    let mut out = Printer::new();
+    for (path, text) in &files {
+        match args.output.output {
+            Output::Json => {
+                out.object(&serde_json::json!({"file": path.to_string_lossy(), "size_bytes": text.len()}))?
+            }
+            _ => out.line(path.display())?,
+        }
+    }
+    out.flush()?;
+    Ok(Exit::Done)
+}
+
+/// Joins the reports of all files. A subject that has the same load in two files is named after its file.
+fn joined(files: Vec<(&Path, Vec<Report>)>) -> Vec<Report> {
+    let mut ambiguous = std::collections::BTreeSet::new();
+    for (at, (_, reports)) in files.iter().enumerate() {
+        let earlier = || files[..at].iter().flat_map(|(_, reports)| reports);
+        let is_repeated = |a: &&Report| {
+            earlier().any(|b| (&a.name, a.workload, &a.shape) == (&b.name, b.workload, &b.shape))
+        };
+        ambiguous.extend(reports.iter().filter(is_repeated).map(|report| report.name.clone()));
+    }
+    let stems: std::collections::BTreeSet<_> = files.iter().map(|(path, _)| path.file_stem()).collect();
+    let are_stems_distinct = stems.len() == files.len();
+    let mut all = Vec::new();
+    for (path, mut reports) in files {
+        let file = path.file_stem().filter(|_| are_stems_distinct).unwrap_or(path.as_os_str());
+        for report in reports.iter_mut().filter(|report| ambiguous.contains(&report.name)) {
+            report.name = format!("{} ({})", report.name, file.display());
+        }
+        all.append(&mut reports);
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_subject_in_two_files_is_named_after_its_file() {
+        let names = |files: [(&'static str, &str); 3]| {
+            let file = |(path, name): (&'static str, &str)| {
+                (Path::new(path), vec![Report { name: name.into(), ..Report::default() }])
+            };
+            joined(files.map(file).to_vec()).into_iter().map(|report| report.name).collect::<Vec<_>>()
+        };
+        assert_eq!(
+            names([("d/old.json", "t"), ("new.json", "t"), ("x.json", "e")]),
+            ["t (old)", "t (new)", "e"]
+        );
+        assert_eq!(
+            names([("a/r.json", "t"), ("b/r.json", "t"), ("x", "e")]),
+            ["t (a/r.json)", "t (b/r.json)", "e"]
+        );
+    }
+}

@@ -1,0 +1,152 @@
+//! `tidelog debug bundle`: everything that a report of a fault needs, in one archive. It holds no record and no key's value.
+
+use super::ClusterArgs;
+use crate::admin_port::http;
+use crate::failure::{Exit, Failure};
+use crate::health::Health;
+use crate::output::{Output, OutputArgs, Printer, count};
+use crate::roll_call::{self, NodeLine};
+use serde::Serialize;
+use serde_json::json;
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use tidelog_net::Client;
+use tidelog_runner::clock;
+use tidelog_types::Address;
+
+pub(crate) const EXAMPLES: &str = "Example:
+  tidelog debug bundle --cluster 127.0.0.1:7101
+
+The archive has the cluster's health and each node's status. From nodes with `admin.listen` it also has the configuration, the \
+metrics, the probes, facts about the host and the last 1,000 lines of the log. It has names and addresses, but no records.";
+
+/// The pages of an admin port, with their names in the archive.
+const PAGES: [(&str, &str); 5] = [
+    ("/metrics", "metrics.txt"),
+    ("/readyz", "readyz.txt"),
+    ("/debug/config", "config.toml"),
+    ("/debug/log", "log.txt"),
+    ("/debug/host", "host.json"),
+];
+
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum Command {
+    /// Collect status, metrics, configuration and recent log lines of all nodes in one archive
+    #[command(after_help = EXAMPLES)]
+    Bundle(Args),
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// The archive, which must not exist. Default: tidelog-debug-TIME.tar.gz
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+    /// Further admin ports: those of nodes that hang, or that are reached at another address than their `admin.listen`
+    #[arg(long, value_name = "A,B", value_delimiter = ',', value_parser = crate::flag::address)]
+    admin: Vec<Address>,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Default, Serialize)]
+struct Bundle {
+    file: PathBuf,
+    #[serde(skip)]
+    files: Vec<(String, Vec<u8>)>,
+    /// The parts that could not be fetched, each with the reason.
+    missing: Vec<String>,
+    #[serde(skip)]
+    tls: Option<std::sync::Arc<dyn tidelog_connection::LayerFactory>>,
+}
+
+impl Bundle {
+    fn add_json(&mut self, name: String, value: &impl Serialize) {
+        self.files.push((name, format!("{:#}\n", json!(value)).into_bytes()));
+    }
+
+    fn add_node(&mut self, line: &NodeLine) {
+        let (status, folder) = (&line.status, format!("node-{}", line.status.node));
+        if !line.reachable {
+            return self.missing.push(format!(
+                "{}: {}",
+                status.address,
+                line.error.as_deref().unwrap_or("no answer")
+            ));
+        }
+        self.add_json(format!("{folder}/status.json"), line);
+        let listen = status.settings.get("admin.listen").and_then(|listen| listen.parse::<Address>().ok());
+        let is_loopback =
+            |address: &Address| address.socket().is_some_and(|socket| socket.ip().is_loopback());
+        match listen.zip(status.address.parse::<Address>().ok()) {
+            // The loopback address of this host would lead to another node.
+            Some((listen, node)) if listen.is_wildcard() || is_loopback(&listen) && !is_loopback(&node) => {
+                self.add_pages(&folder, &node.with_port(listen.port()));
+            }
+            Some((listen, _)) => self.add_pages(&folder, &listen),
+            None => self
+                .missing
+                .push(format!("{folder}: everything but the status, because admin.listen is not set")),
+        }
+    }
+
+    fn add_pages(&mut self, folder: &str, port: &Address) {
+        for (path, name) in PAGES {
+            match http::get(&port.to_string(), path, self.tls.as_deref()) {
+                Ok(page) => self.files.push((format!("{folder}/{name}"), page)),
+                Err(error) => {
+                    return self
+                        .missing
+                        .push(format!("{folder}: http://{port}{path} and the further pages: {error}"));
+                }
+            }
+        }
+    }
+
+    fn write(&self, file: File) -> std::io::Result<()> {
+        let mut archive =
+            tar::Builder::new(flate2::write::GzEncoder::new(file, flate2::Compression::default()));
+        for (name, content) in &self.files {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(content.len() as u64);
+            header.set_mode(0o600);
+            header.set_mtime(clock::wall().as_secs());
+            archive.append_data(&mut header, format!("tidelog-debug/{name}"), &content[..])?;
+        }
+        archive.into_inner()?.finish()?.sync_all()
+    }
+}
+
+pub(crate) fn run(Command::Bundle(args): Command) -> Result<Exit, Failure> {
+    let options = args.cluster.options()?;
+    let client = Client::connect(options.clone()).map_err(Failure::failed)?;
+    let lines = roll_call::members(&client, &args.cluster.cluster, roll_call::PATIENT)?;
+    let file =
+        args.out.unwrap_or_else(|| format!("tidelog-debug-{}.tar.gz", clock::wall().as_millis()).into());
+    let mut bundle = Bundle { file, tls: options.tls, ..Bundle::default() };
+    lines.iter().for_each(|line| bundle.add_node(line));
+    args.admin.iter().for_each(|port| bundle.add_pages(&format!("admin-{port}"), port));
+    if bundle.files.is_empty() {
+        roll_call::require_answer(&lines)?;
+    }
+    bundle.add_json("health.json".into(), &Health::of(&lines));
+    bundle.add_json("missing.json".into(), &bundle.missing.clone());
+    let (path, name) = (&bundle.file, bundle.file.display());
+    let created = File::options().write(true).create_new(true).mode(0o600).open(path);
+    created.and_then(|file| bundle.write(file).inspect_err(|_| drop(std::fs::remove_file(path)))).map_err(
+        |error| {
+            Failure::failed(format!("cannot write {name}: {error}")).advise("name another file with --out")
+        },
+    )?;
+    let mut out = Printer::new();
+    if args.output.output == Output::Json {
+        out.object(&bundle)?;
+    } else {
+        bundle.missing.iter().try_for_each(|part| out.line(format!("missing: {part}")))?;
+        out.line(format!("{name} is written, with {}", count(bundle.files.len() as u64, "file")))?;
+    }
+    out.flush()?;
+    Ok(Exit::Done)
+}

@@ -1,0 +1,145 @@
+//! Reading replicas back: from each node's own log, and from the files after the nodes have stopped.
+
+use super::{ProgressPrinter, pause};
+use crate::commands::read::{ReadParameters, read_all};
+use crate::failure::Failure;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidelog::reads::Start;
+use tidelog::status::{NodeStatus, PartitionStatus};
+use tidelog::{Level, Log, Record};
+use tidelog_io::{BackEnd, IoOptions, open_back_end};
+use tidelog_launcher::LocalCluster;
+use tidelog_net::Client;
+use tidelog_net::reads::Target;
+use tidelog_runner::clock;
+use tidelog_types::{Index, NodeId, PartitionId, RecordKind, ShardId};
+use tidelog_wal::inspect::{self, Item};
+
+/// How long replicas may take to catch up, or partitions to find a leader.
+const SETTLE_MAX: Duration = Duration::from_secs(60);
+/// How long a node has to tell its status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The records of one replica, each with its offset.
+pub(super) type ReplicaRecords<T> = Vec<(u64, T)>;
+
+/// The demo's log, and the client that reaches it. Partitions are named by their numbers in the log.
+pub(super) struct DemoLog {
+    pub(super) client: Client,
+    pub(super) log: Log,
+    /// Shards of each node.
+    pub(super) shards: u32,
+}
+
+impl DemoLog {
+    pub(super) fn partitions(&self) -> u64 {
+        self.log.partition_count().into()
+    }
+
+    /// Returns the number of a partition, if it belongs to the log.
+    pub(super) fn number_of(&self, partition: PartitionId) -> Option<u64> {
+        self.log.info().partitions.number_of(partition).map(u64::from)
+    }
+
+    /// Returns a node's replicas of the log, by their numbers. A node that does not answer has none.
+    fn replicas(&self, cluster: &LocalCluster, node: u64) -> BTreeMap<u64, PartitionStatus> {
+        let address = Target::Address(cluster.address(node).into());
+        let status: NodeStatus = self.client.status(address).wait_timeout(STATUS_TIMEOUT).unwrap_or_default();
+        status.partitions.into_iter().filter_map(|p| Some((self.number_of(p.partition)?, p))).collect()
+    }
+
+    /// Waits until a node has replicas of these partitions, and `enough` holds for each. Returns its replicas.
+    pub(super) fn wait_for(
+        &self,
+        cluster: &LocalCluster,
+        (node, partitions): (u64, &[u64]),
+        what: &str,
+        enough: impl Fn(u64, &PartitionStatus) -> bool,
+    ) -> Result<BTreeMap<u64, PartitionStatus>, Failure> {
+        let begun = clock::now();
+        loop {
+            let replicas = self.replicas(cluster, node);
+            if partitions.iter().all(|number| replicas.get(number).is_some_and(|p| enough(*number, p))) {
+                return Ok(replicas);
+            }
+            if clock::now().since(begun) > SETTLE_MAX {
+                return Err(Failure::failed(format!("after {SETTLE_MAX:?}, node {node} still lacks {what}")));
+            }
+            pause(Duration::from_millis(50));
+        }
+    }
+
+    /// Waits until every partition has a leader that every node knows, and returns the leaders.
+    pub(super) fn leaders(&self, cluster: &LocalCluster) -> Result<BTreeMap<u64, u64>, Failure> {
+        let (all, mut replicas) = (Vec::from_iter(0..self.partitions()), BTreeMap::new());
+        for node in cluster.nodes() {
+            let is_led = |_, p: &PartitionStatus| p.leader.is_some() && p.high_water > Index::ZERO;
+            replicas = self.wait_for(cluster, (node, &all), "a leader for a partition", is_led)?;
+        }
+        Ok(replicas.iter().filter_map(|(number, p)| Some((*number, p.leader?.get()))).collect())
+    }
+
+    /// Gives `each` every record that a node has in its own replica of a partition, in order.
+    pub(super) fn read_node(
+        &self,
+        node: u64,
+        partition: u64,
+        mut each: impl FnMut(Record),
+    ) -> Result<(), Failure> {
+        let reading = ReadParameters {
+            from: Start::First,
+            to: None,
+            level: Level::Local,
+            target: Target::Node(NodeId(node)),
+            timeout: Duration::from_secs(30),
+        };
+        let read = read_all(&self.log.partition(partition as u32), &reading, |record| {
+            each(record);
+            Ok(())
+        });
+        read.map(drop)
+    }
+
+    /// Reads the files of a stopped node. Returns each partition's records, with each payload mapped by `keep`.
+    pub(super) fn read_files<T>(
+        &self,
+        cluster: &LocalCluster,
+        node: u64,
+        talk: &ProgressPrinter,
+        mut keep: impl FnMut(&[u8]) -> T,
+    ) -> Result<BTreeMap<u64, ReplicaRecords<T>>, Failure> {
+        let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
+        let mut logs: BTreeMap<u64, BTreeMap<Index, ReplicaRecords<T>>> = BTreeMap::new();
+        for shard in (0..self.shards).map(ShardId) {
+            let dir = tidelog::internal::DataDir::new(cluster.data_dir(node)).wal(shard);
+            let report = inspect::walk(&mut *io, &dir, inspect::InspectOptions::default(), &mut |item| {
+                let Item::Record { header, payload, .. } = item else { return };
+                let Some(number) = self.number_of(header.partition) else { return };
+                let batches = logs.entry(number).or_default();
+                match header.kind {
+                    RecordKind::Data => {
+                        let records = header.batch.records(payload).map(&mut keep);
+                        batches.insert(header.index, (header.offset.get()..).zip(records).collect());
+                    }
+                    RecordKind::Truncate => drop(batches.split_off(&header.index.next())),
+                    _ => {}
+                }
+            })
+            .map_err(Failure::failed)?;
+            for finding in &report.findings {
+                talk.say(format!("  node {node}: {finding}"));
+            }
+            if report.is_damaged() {
+                return Err(Failure::failed(format!(
+                    "the files of node {node} are damaged: see `tidelog wal verify {}`",
+                    dir.display()
+                )));
+            }
+        }
+        Ok(logs
+            .into_iter()
+            .map(|(number, batches)| (number, batches.into_values().flatten().collect()))
+            .collect())
+    }
+}

@@ -1,0 +1,498 @@
+//! `tidelog lease` and `tidelog task`: resources and tasks that programs hold for as long as they stay alive.
+
+mod job;
+mod run;
+
+use super::{ClusterArgs, consistent_core};
+use crate::failure::{Exit, Failure, allow_closed_stdout};
+use crate::output::{Output, OutputArgs, Printer, escaped};
+use crate::{flag, interrupted, logging};
+use serde::Serialize;
+use std::time::Duration;
+use tidelog_metadata::{LEASE_TIME_MS, check_name};
+use tidelog_net::Error;
+use tidelog_net::client::coordination::{Claim, HeldTask, ResourceHeld, TaskEvent};
+use tidelog_net::client::{ConsistentCore, Outcome};
+use tidelog_runner::clock;
+use tidelog_types::Fence;
+
+pub(crate) const LEASE_EXAMPLES: &str = "Examples:
+  tidelog lease grant printer --ttl 30s --cluster 127.0.0.1:7101 --output json
+  tidelog lease list --cluster 127.0.0.1:7101
+
+A lease ends when it was not kept for its time. Its token is higher than that of every lease before. Append with --fence \
+RESOURCE:TOKEN what relies on the lease: the partition refuses it once a later holder has appended.";
+const GRANT_EXAMPLES: &str = "Examples:
+  tidelog lease grant printer --ttl 30s --cluster 127.0.0.1:7101
+  tidelog lease grant scanner --ttl 30s --wait --cluster 127.0.0.1:7101 --output json
+
+Exits with 1 if another program holds the resource. With --output json, `outcome` is \"granted\", \"held\", \"unknown\" or \
+\"refused\". Nobody keeps the lease: run `tidelog lease keep` in time.";
+const KEEP_EXAMPLES: &str = "Examples:
+  LEASE=$(tidelog lease grant plotter --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
+  tidelog lease keep $LEASE --cluster 127.0.0.1:7101
+  tidelog lease keep $LEASE --follow --cluster 127.0.0.1:7101
+
+Exits with 1 if one of the leases has ended. With --follow, it also does so if no renewal was answered for the time of a lease. \
+An interruption revokes nothing.";
+const REVOKE_EXAMPLES: &str = "Examples:
+  LEASE=$(tidelog lease grant copier --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
+  tidelog lease revoke $LEASE --cluster 127.0.0.1:7101
+
+The keys that were set with --lease are deleted.";
+const LIST_EXAMPLES: &str = "Example:
+  tidelog lease list --cluster 127.0.0.1:7101 --output json";
+pub(crate) const TASK_EXAMPLES: &str = "Example:
+  tidelog task join index --tasks 16 --cluster 127.0.0.1:7101 --output json
+
+The tasks of a group are spread over the programs that have joined it. With one task, its holder is the group's leader.";
+const JOIN_EXAMPLES: &str = "Example:
+  tidelog task join index --tasks 16 --cluster 127.0.0.1:7101 --output json
+
+Prints each task that this program gets, with the fence for its appends (`tidelog append --fence`), and each one that it loses. \
+A task that another program is to have is given back at once. The command goes on until it is interrupted, and then leaves the \
+group. Exits with 1 if its lease has ended.";
+const TASKS_EXAMPLES: &str = "Examples:
+  tidelog task join index --tasks 16 --cluster 127.0.0.1:7101 &
+  sleep 1 && tidelog task list index --cluster 127.0.0.1:7101 --output json";
+
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum LeaseCommand {
+    /// Acquire a lease on a resource
+    #[command(after_help = GRANT_EXAMPLES)]
+    Grant(GrantArgs),
+    /// Run a command while holding a lease, and stop it before the lease can expire
+    #[command(after_help = run::EXAMPLES)]
+    Run(run::Args),
+    /// The second process of `lease run`
+    #[command(hide = true)]
+    Guard,
+    /// Renew leases for their full time
+    #[command(after_help = KEEP_EXAMPLES)]
+    Keep(KeepArgs),
+    /// End a lease
+    #[command(after_help = REVOKE_EXAMPLES)]
+    Revoke(RevokeArgs),
+    /// List all leases
+    #[command(after_help = LIST_EXAMPLES)]
+    List(ListArgs),
+}
+
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum TaskCommand {
+    /// Join a group, and hold a share of its tasks
+    #[command(after_help = JOIN_EXAMPLES)]
+    Join(JoinArgs),
+    /// List the tasks of a group, with the leases that hold them
+    #[command(after_help = TASKS_EXAMPLES)]
+    List(TasksArgs),
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct GrantArgs {
+    /// The name of the resource
+    #[arg(value_name = "RESOURCE", value_parser = name)]
+    resource: String,
+    /// Time after which the lease expires unless it is renewed: 1 second to 1 hour
+    #[arg(long, value_name = "D", value_parser = ttl)]
+    ttl: Duration,
+    /// A name unique to this program; another request under the same name gets the same lease. Default: a random name
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    holder: Option<String>,
+    /// Wait until the resource is free
+    #[arg(long)]
+    wait: bool,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct KeepArgs {
+    /// The leases: at most 1,024
+    #[arg(value_name = "LEASE", required = true, num_args = 1..=1024)]
+    leases: Vec<u64>,
+    /// Keep renewing, until the command is interrupted or one of the leases ends
+    #[arg(short, long)]
+    follow: bool,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct RevokeArgs {
+    /// The lease
+    #[arg(value_name = "LEASE")]
+    lease: u64,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct ListArgs {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct JoinArgs {
+    /// The name of the group
+    #[arg(value_name = "GROUP", value_parser = name)]
+    group: String,
+    /// Number of tasks in the group; required for the first program that joins
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
+    tasks: Option<u32>,
+    /// Time without a renewal after which this program's tasks are reassigned
+    #[arg(long, value_name = "D", default_value = "10s", value_parser = ttl)]
+    ttl: Duration,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct TasksArgs {
+    /// The name of the group
+    #[arg(value_name = "GROUP")]
+    group: String,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Serialize)]
+struct GrantLine {
+    outcome: &'static str,
+    lease: u64,
+    token: u64,
+    /// For `tidelog append --fence`.
+    fence: String,
+    /// The resource's number in fences. It is a string, because many JSON readers keep only 53 bits of a number.
+    resource: String,
+    /// Time that is left, counted from the request.
+    expires_in_ms: u64,
+}
+
+/// The line for a lease that was not granted, or whose outcome is unknown.
+#[derive(Serialize)]
+struct NotGranted {
+    outcome: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    holder: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+#[derive(Serialize)]
+struct RenewalLine {
+    lease: u64,
+    kept: bool,
+}
+
+#[derive(Serialize)]
+struct LeaseLine<'a> {
+    lease: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    resource: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<&'a str>,
+    holder: &'a str,
+    ttl_ms: u32,
+    keys: u64,
+}
+
+#[derive(Serialize)]
+struct LeaseEventLine {
+    event: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    task: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fence: Option<String>,
+}
+
+#[derive(Serialize)]
+struct TaskLine {
+    task: u32,
+    /// The lease that holds the task, or null if none does.
+    lease: Option<u64>,
+    fence: String,
+    asked_back: bool,
+}
+
+pub(crate) fn run(command: LeaseCommand) -> Result<Exit, Failure> {
+    match command {
+        LeaseCommand::Grant(args) => grant(&args),
+        LeaseCommand::Run(args) => run::run(&args),
+        LeaseCommand::Guard => Ok(job::guard()),
+        LeaseCommand::Keep(args) => keep(&args),
+        LeaseCommand::Revoke(args) => {
+            consistent_core(&args.cluster)?.revoke(args.lease).wait().map_err(failed)?;
+            args.output.print(
+                &RenewalLine { lease: args.lease, kept: false },
+                format!("lease {} has ended", args.lease),
+            )?;
+            Ok(Exit::Done)
+        }
+        LeaseCommand::List(args) => allow_closed_stdout(list(&args)),
+    }
+}
+
+pub(crate) fn run_task(command: TaskCommand) -> Result<Exit, Failure> {
+    match command {
+        TaskCommand::Join(args) => allow_closed_stdout(join(&args)),
+        TaskCommand::List(args) => tasks(&args),
+    }
+}
+
+/// Parses the time of a lease.
+fn ttl(text: &str) -> Result<Duration, String> {
+    let time = flag::duration(text)?;
+    let good = u32::try_from(time.as_millis()).is_ok_and(|ms| LEASE_TIME_MS.contains(&ms));
+    if good { Ok(time) } else { Err("a lease has a time from 1 second to 1 hour".into()) }
+}
+
+/// Parses the name of a resource, a group or a holder.
+fn name(text: &str) -> Result<String, String> {
+    check_name(text).map(|()| text.to_owned())
+}
+
+/// Converts an error. A command that got no answer may have been carried out.
+fn failed(error: Error) -> Failure {
+    match error.outcome() {
+        Outcome::Unknown => Failure::failed(
+            "no answer came from the consistent core: the command may or may not have been carried out",
+        )
+        .advise("look with tidelog lease list, or run the same command again"),
+        _ => Failure::failed(error),
+    }
+}
+
+fn taken(resource: &str, held: &ResourceHeld) -> Failure {
+    Failure::failed(format!("{resource:?} is held by {:?}", held.holder)).advise("wait for it with --wait")
+}
+
+fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
+    let core = consistent_core(&args.cluster)?;
+    // Without the letter, all digits could be decimal, and the core refuses a number as a name.
+    let holder = args.holder.clone().unwrap_or_else(|| format!("h{:016x}", tidelog_io::random()));
+    if args.wait {
+        interrupted::on_reader_gone(|| Exit::Failed)?;
+    }
+    let (sent, fence) = loop {
+        let sent = clock::now();
+        let granted = core.grant(args.resource.as_str(), holder.as_str(), args.ttl).wait();
+        if args.output.output == Output::Json && !(args.wait && matches!(&granted, Ok(Err(_)))) {
+            print_refusal(&granted)?;
+        }
+        let not_granted = |error: Error| match error.outcome() {
+            Outcome::Unknown => failed(error)
+                .advise(format!("run the command again with --holder {holder}: it gets the same lease")),
+            _ => failed(error),
+        };
+        match granted.map_err(not_granted)? {
+            Ok(fence) => break (sent, fence),
+            Err(_) if args.wait => {
+                core.wait_until_free(args.resource.as_str()).wait().map_err(failed)?;
+            }
+            Err(held) => return Err(taken(&args.resource, &held)),
+        }
+    };
+    // The lease's time may have started as soon as the request was sent.
+    let left = args.ttl.saturating_sub(clock::now().since(sent));
+    if left.is_zero() {
+        return Err(Failure::failed(format!(
+            "the lease was over when the answer came, after {:?}",
+            args.ttl
+        ))
+        .advise("ask again, with a longer --ttl"));
+    }
+    let told = tell(args, fence, left);
+    if told.is_err() {
+        // The lease could not be printed, so no program could renew or revoke it.
+        core.revoke(fence.token).wait().map_err(failed)?;
+    }
+    told?;
+    Ok(Exit::Done)
+}
+
+/// Prints the reason why a lease was not granted, as JSON.
+fn print_refusal(granted: &Result<Result<Fence, ResourceHeld>, Error>) -> std::io::Result<()> {
+    let refusal = match granted {
+        Ok(Ok(_)) => return Ok(()),
+        Ok(Err(held)) => NotGranted { outcome: "held", holder: Some(held.holder.clone()), error: None },
+        Err(error) => {
+            let outcome = if error.outcome() == Outcome::Unknown { "unknown" } else { "refused" };
+            NotGranted { outcome, holder: None, error: Some(error.to_string()) }
+        }
+    };
+    let mut out = Printer::new();
+    out.object(&refusal)?;
+    out.flush()
+}
+
+/// Prints the lease.
+fn tell(args: &GrantArgs, Fence { resource, token }: Fence, left: Duration) -> std::io::Result<()> {
+    let fence = format!("{}:{token}", args.resource);
+    let text = format!("lease {token}: append with --fence {fence}");
+    let expires_in_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+    let (lease, resource) = (token, resource.to_string());
+    args.output.print(&GrantLine { outcome: "granted", lease, token, fence, resource, expires_in_ms }, text)
+}
+
+fn keep(args: &KeepArgs) -> Result<Exit, Failure> {
+    let (core, sent) = (consistent_core(&args.cluster)?, clock::now());
+    let tell = |lease: u64, kept: bool| {
+        args.output.print(
+            &RenewalLine { lease, kept },
+            format!("lease {lease} {}", if kept { "was kept" } else { "has ended" }),
+        )
+    };
+    let mut lost = core.keep(args.leases.clone()).wait().map_err(failed)?;
+    args.leases.iter().try_for_each(|lease| tell(*lease, !lost.contains(lease)))?;
+    if args.follow && lost.is_empty() {
+        lost = follow(&core, &args.leases, sent)?;
+        lost.iter().try_for_each(|lease| tell(*lease, false))?;
+    }
+    Ok(if lost.is_empty() { Exit::Done } else { Exit::Failed })
+}
+
+/// Renews leases, whose last renewal was sent at `kept`, until some have ended. Returns those.
+fn follow(core: &ConsistentCore, leases: &[u64], mut kept: clock::Moment) -> Result<Vec<u64>, Failure> {
+    interrupted::on_interruption(|| Exit::Done)?;
+    interrupted::on_reader_gone(|| Exit::Done)?;
+    let all = core.leases().wait().map_err(failed)?;
+    let shortest = all.iter().filter(|view| leases.contains(&view.lease)).map(|view| view.time_ms).min();
+    let ttl = Duration::from_millis(shortest.unwrap_or(*LEASE_TIME_MS.start()).into());
+    loop {
+        let due = kept.after(ttl / 3).max(clock::now().after(super::member::LOOK));
+        while clock::now() < due {
+            std::thread::park_timeout(due.since(clock::now()));
+        }
+        let sent = clock::now();
+        match core.keep(leases).wait_timeout(ttl / 3) {
+            Ok(lost) if lost.is_empty() => kept = sent,
+            Ok(lost) => return Ok(lost),
+            Err(_) if clock::now() < kept.after(ttl) => {}
+            Err(error) => {
+                return Err(Failure::failed(format!(
+                    "no renewal was answered for {ttl:?}, so a lease may have ended: {error}"
+                ))
+                .advise("`tidelog lease list` shows the leases that are left"));
+            }
+        }
+    }
+}
+
+fn list(args: &ListArgs) -> Result<Exit, Failure> {
+    let leases = consistent_core(&args.cluster)?.leases().wait().map_err(failed)?;
+    let mut out = Printer::new();
+    for lease in &leases {
+        let (resource, group) = match &lease.claim {
+            Claim::Resource(name) => (Some(name.as_str()), None),
+            Claim::Group(name) => (None, Some(name.as_str())),
+        };
+        let (ttl_ms, keys, holder) = (lease.time_ms, lease.keys, lease.holder.as_str());
+        let what = resource.map_or("group", |_| "resource");
+        let name = resource.or(group).unwrap_or_default();
+        match args.output.output {
+            Output::Json => {
+                out.object(&LeaseLine { lease: lease.lease, resource, group, holder, ttl_ms, keys })?
+            }
+            Output::Text => out.line(format!(
+                "{}: {what} {}, held by {}, {} s, {keys} keys",
+                lease.lease,
+                escaped(name.as_bytes()),
+                escaped(holder.as_bytes()),
+                f64::from(ttl_ms) / 1000.0
+            ))?,
+        }
+    }
+    out.flush()?;
+    Ok(Exit::Done)
+}
+
+fn tasks(args: &TasksArgs) -> Result<Exit, Failure> {
+    let group = consistent_core(&args.cluster)?.group(args.group.as_str()).wait().map_err(failed)?;
+    let group = group.ok_or_else(|| Failure::failed(format!("there is no group {:?}", args.group)))?;
+    let mut out = Printer::new();
+    for (number, task) in (0u32..).zip(&group.tasks) {
+        let lease = (task.lease != 0).then_some(task.lease);
+        let fence = format!("{}#{number}:{}", args.group, task.token);
+        match (args.output.output, lease) {
+            (Output::Json, _) => {
+                out.object(&TaskLine { task: number, lease, fence, asked_back: task.asked_back })?;
+            }
+            (Output::Text, Some(lease)) => {
+                out.line(format!("task {number}: lease {lease}, fence {fence}"))?
+            }
+            (Output::Text, None) => out.line(format!("task {number}: nobody holds it"))?,
+        }
+    }
+    out.flush()?;
+    Ok(Exit::Done)
+}
+
+fn join(args: &JoinArgs) -> Result<Exit, Failure> {
+    let core = consistent_core(&args.cluster)?;
+    let mut part =
+        core.join(args.group.as_str(), args.tasks.unwrap_or(0), args.ttl).wait().map_err(failed)?;
+    let token = part.token();
+    let leave = move || {
+        // Others get the tasks now, instead of at the end of the lease.
+        match core.revoke(token).wait() {
+            Ok(_) => Exit::Done,
+            Err(error) => {
+                let why = format!(
+                    "error: the group was not left: {error}. Others get the tasks when the lease ends"
+                );
+                logging::say(&why);
+                Exit::Failed
+            }
+        }
+    };
+    interrupted::on_interruption(leave.clone())?;
+    interrupted::on_reader_gone(leave)?;
+    let mut out = Printer::new();
+    let mut say = |event: &'static str, task: Option<HeldTask>| -> Result<(), Failure> {
+        let fence = task.map(|task| format!("{}#{}:{}", args.group, task.number, task.fence.token));
+        match (args.output.output, task) {
+            (Output::Json, _) => {
+                out.object(&LeaseEventLine { event, task: task.map(|task| task.number), fence })?
+            }
+            (Output::Text, Some(task)) => {
+                out.line(format!("{event} task {}, fence {}", task.number, fence.unwrap_or_default()))?;
+            }
+            (Output::Text, None) => out.line(event)?,
+        }
+        out.flush()?;
+        Ok(())
+    };
+    loop {
+        match part.wait_next().map_err(failed)? {
+            TaskEvent::Got(task) => say("got", Some(task))?,
+            TaskEvent::AskedBack(task) => {
+                say("gave_back", Some(task))?;
+                part.give_back(task).wait().map_err(failed)?;
+            }
+            _ => {
+                // An interruption ends the lease itself, and then this process.
+                let ending = interrupted::begin_end();
+                say("ended", None)?;
+                drop(ending);
+                return Err(Failure::failed(format!(
+                    "the lease is over: no node of the cluster has heard this program for {:?}, the lease was revoked, or the consistent core was recovered. Others may have its tasks now",
+                    args.ttl
+                )));
+            }
+        }
+    }
+}

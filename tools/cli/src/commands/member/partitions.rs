@@ -1,0 +1,810 @@
+//! `tidelog partition`: the placement and the moves of partitions, and emergency changes of their members.
+
+use super::forecast::{self, DryRunArgs};
+use super::{
+    ClusterArgs, LEADER, LOOK, Members, MembersClient, MoveOptionArgs, Nodes, REQUEST, names, orders, reach,
+};
+use crate::commands::log::{self, COPY_TIMEOUT, LogArgs, named};
+use crate::failure::{Exit, Failure};
+use crate::logging;
+use crate::output::{Output, OutputArgs, Printer, about, count};
+use crate::progress::{WaitIndicator, time_left};
+use crate::roll_call::nodes_of;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tidelog::internal::request::{Reply, RequestError};
+use tidelog_metadata::{Command as CoreCommand, HashRing};
+use tidelog_net::client::placement::{Members as Held, NodeView, PartitionView};
+use tidelog_net::reads::Target;
+use tidelog_net::{ClientRequest, Error};
+use tidelog_runner::clock;
+use tidelog_types::limits::PARTITIONS_MAX;
+use tidelog_types::{LogId, LogName, NodeId, PartitionId};
+
+/// The time within which the leaders of a new cluster report the members of their partitions.
+const REPORTED_WITHIN: Duration = Duration::from_secs(10);
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog partition list --cluster 127.0.0.1:7101
+  tidelog partition explain 0 --cluster 127.0.0.1:7101";
+const LIST_EXAMPLES: &str = "Examples:
+  tidelog partition list --cluster 127.0.0.1:7101
+  tidelog partition list --log default --moving --cluster 127.0.0.1:7101 --output json
+
+The consistent core knows where each partition is, and moves partitions when nodes join, leave or are drained.";
+const EXPLAIN_EXAMPLES: &str = "Examples:
+  tidelog partition explain 0 --cluster 127.0.0.1:7101
+  tidelog partition explain --log default --key customer-7 --cluster 127.0.0.1:7101
+
+Says why the partition is on its nodes and not on others: hosts, zones, loads, disks, drained nodes, and the order in which the partition
+prefers the nodes.";
+const MOVE_EXAMPLES: &str = "Example:
+  tidelog partition move 0 --from 1 --to 4 --wait --cluster 127.0.0.1:7101
+
+This needs a fourth node, as in `tidelog dev -n 4`.
+
+Node 4 gets the log first, and then votes in the place of node 1. Without --wait, `tidelog partition list --moving` shows when that is done. The \
+cluster may move the partition again to level the loads, unless `tidelog partition balance off` forbids that.";
+const CANCEL_EXAMPLES: &str = "Example:
+  tidelog partition cancel 0 --cluster 127.0.0.1:7101
+
+The partition keeps the nodes that it had before the move. If the reason for the move still holds, it begins again: see
+`tidelog partition balance` and `tidelog node undrain`.";
+const BALANCE_EXAMPLES: &str = "Examples:
+  tidelog partition balance off --cluster 127.0.0.1:7101
+  tidelog partition balance on --cluster 127.0.0.1:7101
+
+While balancing is off, partitions only leave nodes that are drained or removed, and follow `member replace`. They neither move to new nodes nor get replicas \
+that they lack: operators do that with `tidelog partition reconfigure`.";
+const FORGET_EXAMPLES: &str = "Example:
+  tidelog partition forget 0 3 --cluster 127.0.0.1:7101
+
+A node that was away while it was removed gives up its replica when two nodes tell it so. If only one member is left to do
+that, `tidelog status` says so, and this command confirms it. The node refuses if no other node says that the replica was
+removed.";
+const FORGET_STATE_EXAMPLES: &str = "Example:
+  tidelog partition forget-state 0 --cluster 127.0.0.1:7101
+
+Once a partition has fed a state machine, moves, trims and backups protect its state, also while no node runs that state
+machine. This command ends the protection, so the state may then be lost for good. It has no lasting effect while a replica
+runs the state machine.";
+
+const RECONFIGURE_EXAMPLES: &str = "Examples:
+  ID=$(tidelog member list --partition 0 --cluster 127.0.0.1:7101 -o json | jq .configuration)
+  tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --dry-run --cluster 127.0.0.1:7101
+  tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --cluster 127.0.0.1:7101
+
+For emergencies: it works without the consistent core, and does not look at zones. `tidelog partition move` is the usual way.
+`tidelog member list` shows the id of the configuration that --expect names. New voters are learners until they have nearly
+all of the log; then the voters change. An interrupted command is given again with the id that it finds then.";
+
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum Command {
+    /// Show the nodes of each partition, and the moves that are under way
+    #[command(after_help = LIST_EXAMPLES)]
+    List(ListArgs),
+    /// Explain the placement of a partition
+    #[command(after_help = EXPLAIN_EXAMPLES)]
+    Explain(ExplainArgs),
+    /// Move a replica from one node to another one
+    #[command(after_help = MOVE_EXAMPLES)]
+    Move(MoveArgs),
+    /// Cancel the move of a partition
+    #[command(after_help = CANCEL_EXAMPLES)]
+    Cancel(PartitionArgs),
+    /// Turn the automatic balancing of partitions on or off
+    #[command(after_help = BALANCE_EXAMPLES)]
+    Balance(BalanceArgs),
+    /// Set the voters and learners of a partition directly, in an emergency
+    #[command(after_help = RECONFIGURE_EXAMPLES)]
+    Reconfigure(ReconfigureArgs),
+    /// Delete a node's replica that was removed from its partition
+    #[command(after_help = FORGET_EXAMPLES)]
+    Forget(ForgetArgs),
+    /// Declare that a partition no longer feeds a state machine
+    #[command(after_help = FORGET_STATE_EXAMPLES)]
+    ForgetState(PartitionArgs),
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct ListArgs {
+    #[command(flatten)]
+    log: LogArgs,
+    /// Only partitions that move
+    #[arg(long)]
+    moving: bool,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct ExplainArgs {
+    #[command(flatten)]
+    log: LogArgs,
+    /// The partition
+    #[arg(value_name = "P", value_parser = crate::flag::partition, required_unless_present = "key")]
+    partition: Option<u64>,
+    /// The partition of this key, in --log or in the log `default`
+    #[arg(long, value_name = "KEY", conflicts_with = "partition")]
+    key: Option<String>,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct MoveArgs {
+    #[command(flatten)]
+    log: LogArgs,
+    /// The partition
+    #[arg(value_name = "P", value_parser = crate::flag::partition)]
+    partition: u64,
+    /// The node that has the replica, by its id
+    #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
+    from: u64,
+    /// The node that receives the replica
+    #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
+    to: u64,
+    /// Wait until the replica has moved, and show the progress
+    #[arg(long, conflicts_with = "dry_run")]
+    wait: bool,
+    /// How long --wait waits
+    #[arg(long, value_name = "D", default_value = "10min", requires = "wait", value_parser = crate::flag::duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    plan: DryRunArgs,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct PartitionArgs {
+    #[command(flatten)]
+    log: LogArgs,
+    /// The partition
+    #[arg(value_name = "P", value_parser = crate::flag::partition)]
+    partition: u64,
+    #[command(flatten)]
+    plan: DryRunArgs,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub(crate) enum Switch {
+    /// Partitions move to balance the load
+    On,
+    /// Partitions move only off drained nodes
+    Off,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct BalanceArgs {
+    #[arg(value_enum)]
+    switch: Switch,
+    #[command(flatten)]
+    plan: DryRunArgs,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+#[derive(clap::Args, Debug)]
+pub(crate) struct ReconfigureArgs {
+    #[command(flatten)]
+    log: LogArgs,
+    /// The partition
+    #[arg(value_name = "P", value_parser = crate::flag::partition)]
+    partition: u64,
+    /// The id of the configuration that is to be changed
+    #[arg(long, value_name = "ID")]
+    expect: u64,
+    /// The new voters, by node id
+    #[arg(long, value_name = "N,N", value_delimiter = ',', required = true, value_parser = clap::value_parser!(u64).range(1..))]
+    voters: Vec<u64>,
+    /// The new learners, by node id
+    #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
+    learners: Vec<u64>,
+    /// Allow fewer voters than the log has replicas
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    how: MoveOptionArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct ForgetArgs {
+    #[command(flatten)]
+    log: LogArgs,
+    /// The partition
+    #[arg(value_name = "P", value_parser = crate::flag::partition)]
+    partition: u64,
+    /// The node that has the replica, by its id
+    #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
+    node: u64,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+/// The output of `partition forget`.
+#[derive(Serialize)]
+struct ForgetOutput {
+    partition: u64,
+    node: u64,
+}
+
+/// The placement of a partition, according to the consistent core.
+#[derive(Serialize)]
+struct PlacementLine {
+    partition: u64,
+    /// The name of the partition's log, or its id if the name is not known.
+    log: String,
+    /// The number of the partition in its log.
+    number: u32,
+    voters: Nodes,
+    learners: Nodes,
+    /// The id of the configuration.
+    configuration: u64,
+    /// Whether the partition feeds a state machine.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    state_machine: bool,
+    /// The nodes that are known not to run that state machine.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    plain: Nodes,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    moves: Option<Move>,
+}
+
+/// A move that is under way.
+#[derive(Serialize)]
+struct Move {
+    /// The voters after the move.
+    voters: Nodes,
+    reason: String,
+    /// Nodes that are to get a replica, and whose disks are full.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    waits_for_space: Nodes,
+    /// The size of the partition, as its leader has last reported it.
+    bytes: u64,
+    /// The bytes that its new replica lacks, once the copy has begun.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    left_bytes: Option<u64>,
+    /// The time that those will take at the present rate, if they shrink.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    left_ms: Option<u64>,
+}
+
+impl PlacementLine {
+    /// Builds the line for a partition. `full` has the nodes whose disks are full.
+    fn of(view: &PartitionView, logs: &LogNames, full: &Nodes) -> PlacementLine {
+        let set = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
+        let moves = view.order.as_ref().map(|order| Move {
+            voters: set(&order.to.voters),
+            reason: order.reason.to_string(),
+            waits_for_space: &set(&order.moved().0) & full,
+            bytes: view.bytes,
+            left_bytes: None,
+            left_ms: None,
+        });
+        PlacementLine {
+            partition: view.partition.get(),
+            log: match logs.get(&view.log) {
+                Some(name) => name.clone(),
+                None if view.partition.get() < PARTITIONS_MAX => LogName::DEFAULT.into(),
+                None => view.log.to_string(),
+            },
+            number: view.number,
+            voters: set(&view.members.voters),
+            learners: set(&view.members.learners),
+            configuration: view.members.at.index.get(),
+            state_machine: view.machines.fed,
+            plain: set(&view.machines.plain),
+            moves,
+        }
+    }
+
+    fn text(&self) -> String {
+        let members = Members { voters: self.voters.clone(), learners: self.learners.clone() };
+        let moves = self.moves.as_ref().map_or(String::new(), |moves| {
+            let waits = match moves.waits_for_space.is_empty() {
+                true => String::new(),
+                false => format!("; waits for space on node {}", names(&moves.waits_for_space)),
+            };
+            let time =
+                moves.left_ms.map_or(String::new(), |ms| format!(", about {}", crate::health::age(ms)));
+            let left =
+                moves.left_bytes.map_or(String::new(), |left| format!("; {} to copy{time}", about(left)));
+            format!("; moves to {}, because {}{waits}{left}", names(&moves.voters), moves.reason)
+        });
+        let state = match (self.state_machine, self.plain.is_empty()) {
+            (false, _) => String::new(),
+            (true, true) => "; feeds a state machine".into(),
+            (true, false) => {
+                format!("; feeds a state machine, which does not run on node {}", names(&self.plain))
+            }
+        };
+        format!("{}: {}{state}{moves}", named(self.partition, &self.log, self.number), members.text())
+    }
+}
+
+pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
+    match command {
+        Command::List(args) => list(&args),
+        Command::Explain(args) => explain(&args),
+        Command::Move(args) => move_replica(&args),
+        Command::Cancel(args) => cancel(&args),
+        Command::Balance(args) => balance(&args),
+        Command::Reconfigure(args) => reconfigure(&args),
+        Command::Forget(args) => forget(&args),
+        Command::ForgetState(args) => forget_state(&args),
+    }
+}
+
+/// Nodes whose disks are full. They get no new replicas.
+fn full_nodes(cluster: &MembersClient<'_>) -> Result<Nodes, Failure> {
+    let full = cluster.client.consistent_core().full_nodes().wait().map_err(Failure::failed)?;
+    Ok(full.into_iter().map(NodeId::get).collect())
+}
+
+type LogNames = BTreeMap<LogId, String>;
+
+/// Returns the names of the logs. They are only for the reader, so the command goes on without them.
+pub(super) fn log_names(cluster: &MembersClient<'_>) -> LogNames {
+    let logs = cluster.client.cluster().list_logs().wait_timeout(COPY_TIMEOUT).unwrap_or_default();
+    logs.into_iter().map(|log| (log.id, log.name)).collect()
+}
+
+fn list(args: &ListArgs) -> Result<Exit, Failure> {
+    let cluster = MembersClient::connect(&args.cluster)?;
+    let core = cluster.client.consistent_core();
+    let only = args.log.open(&cluster.client)?.map(|log| log.id());
+    let (mut views, logs) = match core.partitions().wait() {
+        Ok(views) => (views, log_names(&cluster)),
+        // Every node has the map.
+        Err(error) => {
+            let known = core.partitions_known().wait().map_err(|_| Failure::failed(&error))?;
+            logging::say(&format!("warning: this is what one node knows, and may be old: {error}"));
+            (known, LogNames::new())
+        }
+    };
+    views.retain(|view| only.is_none_or(|only| view.log == only));
+    let moving = views.iter().any(|view| view.order.is_some());
+    let full = if moving { full_nodes(&cluster)? } else { Nodes::new() };
+    let left = if moving && args.moving { copies_left(&cluster) } else { BTreeMap::new() };
+    let mut out = Printer::new();
+    for view in views.iter().filter(|view| !args.moving || view.order.is_some()) {
+        let mut line = PlacementLine::of(view, &logs, &full);
+        if let Some((moves, (bytes, time))) = line.moves.as_mut().zip(left.get(&view.partition)) {
+            (moves.left_bytes, moves.left_ms) = (Some(*bytes), time.map(|time| time.as_millis() as u64));
+        }
+        match args.output.output {
+            Output::Json => out.object(&line)?,
+            Output::Text => out.line(line.text())?,
+        }
+    }
+    out.flush()?;
+    Ok(Exit::Done)
+}
+
+/// Returns the bytes that the learners of each partition lack, and the time that they will take. The leaders are asked twice.
+fn copies_left(cluster: &MembersClient<'_>) -> BTreeMap<PartitionId, (u64, Option<Duration>)> {
+    let sample = || {
+        let replicas = cluster.nodes().into_iter().flatten().flat_map(|node| node.partitions);
+        let lacking = |it: tidelog::status::PartitionStatus| {
+            let learners = it.followers.iter().filter(|follower| it.learners.contains(&follower.node));
+            Some((it.partition, learners.map(|learner| learner.bytes_behind.unwrap_or(it.bytes)).max()?))
+        };
+        (BTreeMap::from_iter(replicas.filter_map(lacking)), clock::now())
+    };
+    let (before, began) = sample();
+    if !before.is_empty() {
+        std::thread::park_timeout(Duration::from_secs(1));
+    }
+    let (after, now) = sample();
+    let time = |id, left| time_left(*before.get(&id)?, left, now.since(began));
+    after.into_iter().map(|(id, left)| (id, (left, time(id, left)))).collect()
+}
+
+/// Returns the core's current view of a partition.
+fn view_of(cluster: &MembersClient<'_>, partition: u64) -> Result<Option<PartitionView>, Failure> {
+    let views = cluster.client.consistent_core().partitions().wait().map_err(Failure::failed)?;
+    Ok(views.into_iter().find(|view| view.partition.get() == partition))
+}
+
+/// Returns a message if the move is done or in progress already, or `None` if it is still needed.
+fn is_moved(view: &PartitionView, from: u64, to: u64) -> Option<String> {
+    let partition = view.partition;
+    let is_there =
+        |members: &Held| members.voters.contains(&NodeId(to)) && !members.voters.contains(&NodeId(from));
+    match &view.order {
+        Some(order) if is_there(&order.to) => {
+            Some(format!("partition {partition} moves from node {from} to node {to} already"))
+        }
+        None if is_there(&view.members) => Some(format!(
+            "partition {partition} has a replica on node {to} already, and none on node {from}: nothing moves"
+        )),
+        _ => None,
+    }
+}
+
+fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
+    let cluster = MembersClient::connect(&args.cluster)?;
+    let (partition, from, to) = (args.log.id(&cluster.client, args.partition)?, args.from, args.to);
+    if let Some(text) = view_of(&cluster, partition)?.and_then(|view| is_moved(&view, from, to)) {
+        return match args.wait {
+            true => watch_move(&cluster, partition, args),
+            false => said(&args.output, cluster.map_version()?, &text),
+        };
+    }
+    cluster.expect_member(to)?;
+    if !nodes_of(&cluster.client, &cluster.args.cluster)?.iter().any(|node| node.node.get() == to) {
+        return Err(Failure::failed(format!("node {to} does not answer, and could not take the replica"))
+            .advise("start it first"));
+    }
+    if args.plan.dry_run {
+        let command =
+            CoreCommand::Move { partition: PartitionId(partition), from: NodeId(from), to: NodeId(to) };
+        return forecast::show(&cluster, &args.output, [command]);
+    }
+    let core = cluster.client.consistent_core();
+    let until = clock::now().after(REPORTED_WITHIN);
+    let map_version = loop {
+        match core.move_replica(PartitionId(partition), NodeId(from), NodeId(to)).wait() {
+            Err(Error::Refused(RequestError::Unavailable { .. })) if clock::now() < until => {
+                std::thread::park_timeout(LOOK);
+            }
+            told => break told.map_err(Failure::failed)?,
+        }
+    };
+    if args.wait {
+        return watch_move(&cluster, partition, args);
+    }
+    said(&args.output, map_version, &format!("partition {partition} moves from node {from} to node {to}"))
+}
+
+/// Waits for the end of a move. The progress is the number of entries that the new replica lacks.
+fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> Result<Exit, Failure> {
+    let (from, to, until) = (args.from, args.to, clock::now().after(args.timeout));
+    let status = |node: NodeId| {
+        let request = ClientRequest::status_from(Target::Node(node), PartitionId(partition));
+        let Ok(Reply::Status(status)) = cluster.client.request(request.within(LEADER)).wait() else {
+            return None;
+        };
+        Some(status)
+    };
+    let obstacle = |node: &NodeId| {
+        let mut waits = status(*node)?.waits.into_iter();
+        let wait =
+            waits.find(|wait| wait.kind == "move" && wait.partition == Some(PartitionId(partition)))?;
+        Some(format!("partition {partition} waits for {}", wait.waits_for))
+    };
+    let high_water = |node: NodeId| {
+        Some(
+            status(node)?
+                .partitions
+                .iter()
+                .find(|p| p.partition.get() == partition)
+                .map_or(0, |p| p.high_water.get()),
+        )
+    };
+    let mut wait = WaitIndicator::new();
+    while let Some(view) = view_of(cluster, partition)?.filter(|view| is_moved(view, from, to).is_some()) {
+        if view.order.is_none() {
+            drop(wait);
+            let text = format!("partition {partition} has moved from node {from} to node {to}");
+            return said(&args.output, cluster.map_version()?, &text);
+        }
+        let end = view.members.voters.iter().filter_map(|node| high_water(*node)).max();
+        let left = high_water(NodeId(to)).zip(end).map(|(has, end)| end.saturating_sub(has));
+        let obstacle = view.members.voters.iter().filter(|_| view.machines.fed).find_map(obstacle);
+        let why = match left {
+            _ if let Some(obstacle) = obstacle => obstacle,
+            None => format!("node {to}, or every voter of partition {partition}, does not answer"),
+            Some(0) => format!("node {to} is becoming a voter of partition {partition}"),
+            Some(left) => format!("node {to} lacks {left} of the entries of partition {partition}"),
+        };
+        wait.tell(&why, left);
+        if clock::now() >= until {
+            return Err(orders::failure(Error::Unknown { why }));
+        }
+        std::thread::park_timeout(LOOK);
+    }
+    let is_plain = view_of(cluster, partition)?.is_some_and(|view| view.machines.is_plain(NodeId(to)));
+    let why = if is_plain { ", because that node runs no state machine for it" } else { "" };
+    Err(Failure::failed(format!("the move of partition {partition} to node {to} was taken back{why}"))
+        .advise(format!("`tidelog partition explain {partition}` says where the partition is, and why")))
+}
+
+fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
+    let cluster = MembersClient::connect(&args.cluster)?;
+    let partition = args.log.id(&cluster.client, args.partition)?;
+    if args.plan.dry_run {
+        return forecast::show(&cluster, &args.output, [CoreCommand::Cancel(PartitionId(partition))]);
+    }
+    let before = view_of(&cluster, partition)?.and_then(|view| view.order);
+    let cancelled = cluster.client.consistent_core().cancel_move(PartitionId(partition));
+    let map_version = cancelled.wait().map_err(Failure::failed)?;
+    let text = match (before, view_of(&cluster, partition)?) {
+        (None, _) => format!("partition {partition} does not move: nothing is taken back"),
+        (Some(before), Some(now)) if now.members.voters != before.from.voters => {
+            return Err(Failure::failed(format!(
+                "the move of partition {partition} was carried out before it could be taken back"
+            ))
+            .advise("`tidelog partition move` moves the replica back"));
+        }
+        (_, Some(PartitionView { order: Some(order), .. })) if order.confirmed => {
+            return Err(Failure::failed(format!(
+                "the move of partition {partition} was at its last step, and may still be carried out"
+            ))
+            .advise("`tidelog partition list` shows where the partition ends up"));
+        }
+        _ => format!("the move of partition {partition} is taken back"),
+    };
+    said(&args.output, map_version, &text)
+}
+
+fn forget_state(args: &PartitionArgs) -> Result<Exit, Failure> {
+    let cluster = MembersClient::connect(&args.cluster)?;
+    let partition = PartitionId(args.log.id(&cluster.client, args.partition)?);
+    if args.plan.dry_run {
+        return forecast::show(&cluster, &args.output, [CoreCommand::ForgetState(partition)]);
+    }
+    let map_version =
+        cluster.client.consistent_core().forget_state(partition).wait().map_err(Failure::failed)?;
+    said(&args.output, map_version, &format!("partition {partition} counts as a log without a state machine"))
+}
+
+fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {
+    let cluster = MembersClient::connect(&args.cluster)?;
+    let on = args.switch == Switch::On;
+    if args.plan.dry_run {
+        return forecast::show(&cluster, &args.output, [CoreCommand::Freeze(!on)]);
+    }
+    let switched = cluster.client.consistent_core().set_balancing(on);
+    let map_version = switched.wait().map_err(Failure::failed)?;
+    let text = match on {
+        true => "partitions move to level the loads of the nodes",
+        false => "partitions move only off drained nodes",
+    };
+    said(&args.output, map_version, text)
+}
+
+/// The answer to a command of the consistent core.
+#[derive(Serialize)]
+struct CommandOutput {
+    map_version: u64,
+}
+
+/// Says that the consistent core has carried out a command.
+pub(crate) fn said(output: &OutputArgs, map_version: u64, text: &str) -> Result<Exit, Failure> {
+    output.print(&CommandOutput { map_version }, text)?;
+    Ok(Exit::Done)
+}
+
+/// A node, with the facts that decide whether a partition is placed on it.
+#[derive(Serialize)]
+struct Candidate {
+    node: u64,
+    /// The partition's replica on the node: `voter`, `learner` or `none`.
+    replica: &'static str,
+    /// Replicas that the node holds, moves included.
+    load: usize,
+    zone: String,
+    host: String,
+    /// The usage of its disk, once it has reported that.
+    disk_used_percent: Option<u8>,
+    /// Whether it is drained, leaves, or has failed lately.
+    drained: bool,
+    /// Whether the node's disk is full. It then gets no new replicas.
+    disk_full: bool,
+    /// The node's rank in the partition's order of preference.
+    preference: usize,
+}
+
+impl Candidate {
+    fn text(&self) -> String {
+        let zone = if self.zone.is_empty() { String::new() } else { format!(", zone {}", self.zone) };
+        let host = if self.host.is_empty() { String::new() } else { format!(", host {}", self.host) };
+        let used = self.disk_used_percent.map_or(String::new(), |percent| format!(", disk {percent} % used"));
+        let drained = if self.drained { ", drained" } else { "" };
+        let full = if self.disk_full { ", disk full" } else { "" };
+        let load = count(self.load as u64, "replica");
+        format!(
+            "  node {}: {}; holds {load}{zone}{host}{used}{drained}{full}; preference {}",
+            self.node, self.replica, self.preference
+        )
+    }
+}
+
+#[derive(Serialize)]
+struct PlacementExplanation {
+    #[serde(flatten)]
+    line: PlacementLine,
+    /// The number of replicas that the partition lacks.
+    missing: usize,
+    nodes: Vec<Candidate>,
+}
+
+/// Returns the nodes of the cluster as candidates for the partition, in its order of preference.
+fn candidates(
+    partition: PartitionId,
+    views: &[PartitionView],
+    marks: &[NodeView],
+    nodes: &Nodes,
+    full: &Nodes,
+) -> Vec<Candidate> {
+    let voters =
+        |view: &PartitionView| view.order.as_ref().map_or(&view.members, |order| &order.to).voters.clone();
+    let mut loads: BTreeMap<NodeId, usize> = BTreeMap::new();
+    views.iter().flat_map(voters).for_each(|node| *loads.entry(node).or_default() += 1);
+    let view = views.iter().find(|view| view.partition == partition);
+    let ring = HashRing::new(nodes.iter().copied().map(NodeId));
+    let candidate = |(at, node): (usize, NodeId)| {
+        let marks = marks.iter().find(|marks| marks.node == node);
+        Candidate {
+            node: node.get(),
+            replica: match view {
+                Some(view) if view.members.voters.contains(&node) => "voter",
+                Some(view) if view.members.learners.contains(&node) => "learner",
+                _ => "none",
+            },
+            load: loads.get(&node).copied().unwrap_or(0),
+            zone: marks.map_or(String::new(), |marks| marks.site.zone.clone()),
+            host: marks.map_or(String::new(), |marks| marks.site.host.clone()),
+            disk_used_percent: marks.and_then(|marks| marks.disk).map(|disk| disk.report.usage.used_percent),
+            drained: marks.is_some_and(|marks| marks.drained || marks.leaves || marks.standing.is_failed),
+            disk_full: full.contains(&node.get()),
+            preference: at + 1,
+        }
+    };
+    ring.preference(partition).enumerate().map(candidate).collect()
+}
+
+fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
+    let cluster = MembersClient::connect(&args.cluster)?;
+    let core = cluster.client.consistent_core();
+    let views = core.partitions().wait().map_err(Failure::failed)?;
+    let partition = match (&args.key, args.partition) {
+        (Some(key), _) => {
+            let name = args.log.log.clone().unwrap_or_default();
+            let log = log::open(&cluster.client.cluster(), &name, COPY_TIMEOUT).map_err(Failure::failed)?;
+            log.partition_for(key).id()
+        }
+        (None, partition) => PartitionId(args.log.id(&cluster.client, partition.unwrap_or(0))?),
+    };
+    let Some(view) = views.iter().find(|view| view.partition == partition) else {
+        return Err(Failure::failed(format!("the cluster has no partition {partition}"))
+            .advise("`tidelog partition list` shows the partitions"));
+    };
+    let marks = core.nodes().wait().map_err(Failure::failed)?;
+    let full = full_nodes(&cluster)?;
+    let nodes = candidates(partition, &views, &marks, &cluster.members()?, &full);
+    let (line, mut out) = (PlacementLine::of(view, &log_names(&cluster), &full), Printer::new());
+    let missing = (view.replicas as usize).saturating_sub(line.voters.len());
+    match args.output.output {
+        Output::Json => out.object(&PlacementExplanation { line, missing, nodes })?,
+        Output::Text => {
+            out.line(line.text())?;
+            for node in &nodes {
+                out.line(node.text())?;
+            }
+            let waits = line.moves.as_ref().map(|moves| names(&moves.waits_for_space));
+            if let Some(waits) = waits.filter(|nodes| !nodes.is_empty()) {
+                out.line(format!(
+                    "  the move waits for space on node {waits}: free some there, or take the move back with `tidelog partition cancel {partition}`"
+                ))?;
+            }
+            if missing > 0 {
+                out.line(format!(
+                    "  it lacks {}: another node with space gets one as soon as one can take it, but not while a learner may become a voter",
+                    count(missing as u64, "replica")
+                ))?;
+            } else if line.moves.is_none() {
+                out.line("  nothing moves: a partition leaves drained and failed nodes and disks above disk-high, goes to different zones where there are enough, and moves when that levels the loads of shards. Its voters are on different hosts, and a node needs room for it")?;
+            }
+        }
+    }
+    out.flush()?;
+    Ok(Exit::Done)
+}
+
+fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
+    let mut named = Nodes::new();
+    if let Some(twice) = args.voters.iter().chain(&args.learners).find(|node| !named.insert(**node)) {
+        return Err(Failure::usage(format!("node {twice} is named twice in --voters and --learners")));
+    }
+    let wanted = Members {
+        voters: args.voters.iter().copied().collect(),
+        learners: args.learners.iter().copied().collect(),
+    };
+    let cluster = MembersClient::connect(&args.how.cluster)?;
+    let partition = args.log.id(&cluster.client, args.partition)?;
+    reach(&cluster, &args.how, &[partition], args.expect, args.force, |_| wanted.clone())
+}
+
+fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
+    let cluster = MembersClient::connect(&args.cluster)?;
+    let (partition, node) = (args.log.id(&cluster.client, args.partition)?, args.node);
+    let request = ClientRequest::forget(PartitionId(partition), NodeId(node)).within(REQUEST);
+    cluster.client.request(request).wait().map_err(Failure::failed)?;
+    let text = format!("node {node} gives up its replica of partition {partition}");
+    args.output.print(&ForgetOutput { partition, node }, text)?;
+    Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidelog_net::client::placement::{Order, Reason};
+    use tidelog_types::Position;
+
+    fn held(voters: [u64; 3]) -> Held {
+        Held {
+            at: Position::ZERO,
+            voters: voters.map(NodeId).to_vec(),
+            learners: vec![],
+            directories: vec![],
+        }
+    }
+
+    #[test]
+    fn a_move_counts_for_the_node_that_gets_the_replica() {
+        let order = Order {
+            number: 1,
+            from: held([1, 2, 3]),
+            to: held([1, 2, 4]),
+            reason: Reason::Load,
+            confirmed: false,
+        };
+        let view = |partition, order| PartitionView {
+            partition: PartitionId(partition),
+            members: held([1, 2, 3]),
+            reported: true,
+            order,
+            ..PartitionView::default()
+        };
+        let views = [view(0, None), view(1, Some(order))];
+        let found = candidates(PartitionId(1), &views, &[], &(1..=4).collect(), &Nodes::new());
+        let of = |node| found.iter().find(|found| found.node == node).unwrap();
+        assert_eq!((of(3).load, of(3).replica, of(4).load, of(4).replica), (1, "voter", 1, "none"));
+        let moves = "partition 1: voters 1,2,3; moves to 1,2,4, because other shards hold fewer partitions";
+        assert_eq!(PlacementLine::of(&views[1], &LogNames::new(), &[1].into()).text(), moves);
+        // The target of the move has no disk space.
+        assert_eq!(
+            PlacementLine::of(&views[1], &LogNames::new(), &[4].into()).text(),
+            format!("{moves}; waits for space on node 4")
+        );
+    }
+
+    #[test]
+    fn a_replica_that_is_there_does_not_move() {
+        let partition = PartitionId(0);
+        let rests =
+            PartitionView { partition, members: held([1, 2, 4]), reported: true, ..PartitionView::default() };
+        let told = is_moved(&rests, 3, 4).expect("it is there");
+        assert!(told.contains("has a replica on node 4 already") && told.contains("nothing moves"), "{told}");
+        assert_eq!((is_moved(&rests, 1, 3), is_moved(&rests, 1, 4)), (None, None));
+        let order = Order {
+            number: 1,
+            from: held([1, 2, 4]),
+            to: held([1, 2, 3]),
+            reason: Reason::Operator,
+            confirmed: false,
+        };
+        let moves = PartitionView { order: Some(order), ..rests };
+        assert!(
+            is_moved(&moves, 4, 3).is_some_and(|told| told.contains("moves from node 4 to node 3 already"))
+        );
+        assert_eq!(is_moved(&moves, 3, 4), None, "it is there, and goes");
+    }
+}

@@ -1,0 +1,261 @@
+//! `tidelog snapshot`: snapshots of state machines.
+
+use super::ClusterArgs;
+use super::log::LogArgs;
+use crate::failure::{Exit, Failure};
+use crate::flag;
+use crate::output::{Output, OutputArgs, Printer};
+use serde::Serialize;
+use std::io::{IsTerminal, Write};
+use std::time::Duration;
+use tidelog::internal::request::{AdminReply, Reply};
+use tidelog_net::reads::Target;
+use tidelog_net::writes::{Completed, RequestQueue};
+use tidelog_net::{ClientRequest, Error};
+use tidelog_runner::clock;
+use tidelog_types::{Address, PartitionId};
+
+pub(crate) const EXAMPLES: &str = "Example:
+  tidelog snapshot take --partition core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
+const TAKE_EXAMPLES: &str = "Examples:
+  tidelog snapshot take --partition core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+  tidelog snapshot take --partition core --cluster 127.0.0.1:7101 --output json
+
+Each node given with --cluster takes its own snapshot, and reports the last entry that it covers. Only programs that embed \
+the engine have state machines: under `tidelog serve`, only the consistent core has one. Exit code 1 if a \
+node has taken no snapshot.";
+
+#[derive(clap::Subcommand, Debug)]
+pub(crate) enum Command {
+    /// Take a snapshot of a partition's state machine, on each node given
+    #[command(after_help = TAKE_EXAMPLES, mut_arg("cluster", |cluster| cluster.help("Addresses of the nodes that are to take a snapshot, separated by commas")))]
+    Take(Args),
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    log: LogArgs,
+    /// The partition
+    #[arg(long, value_name = "P", value_parser = crate::flag::partition, default_value_t = 0)]
+    partition: u64,
+    /// Time to wait for the snapshots. Progress is reported on stderr
+    #[arg(long, value_name = "D", default_value = "10min", value_parser = flag::duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Serialize)]
+struct SnapshotLine {
+    address: String,
+    partition: u64,
+    taken: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    index: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    generation: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+/// The time-out of a status request.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval between progress lines: on a terminal, and elsewhere.
+const TOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
+
+pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
+    let Command::Take(args) = command;
+    let client = args.cluster.connect()?;
+    let partition = args.log.id(&client, args.partition)?;
+    let mut queue = client.raw_queue();
+    let mut asked: Vec<AskedNode> = args.cluster.cluster.iter().cloned().map(AskedNode::new).collect();
+    for (tag, node) in (0..).zip(&asked) {
+        let request = ClientRequest::snapshot(PartitionId(partition), node.target());
+        submit(&mut queue, tag, request.within(args.timeout))?;
+    }
+    let count = asked.len() as u64;
+    request_statuses(&mut queue, &asked)?;
+    let mut progress = ProgressLine::new(args.timeout);
+    let mut done = Vec::new();
+    let mut out = Printer::new();
+    while asked.iter().any(|node| node.line.is_none()) {
+        queue.wait(Some(progress.step), &mut done);
+        for Completed { tag, outcome: result, .. } in done.drain(..) {
+            let Some(node) = asked.get_mut((tag % count) as usize) else { continue };
+            if tag >= count {
+                node.seen = Some(result);
+                continue;
+            }
+            let line = node.line.insert(SnapshotLine::new(&node.address, partition, result, args.timeout));
+            progress.clear();
+            match args.output.output {
+                Output::Json => out.object(line)?,
+                Output::Text => out.line(line.text())?,
+            }
+            out.flush()?;
+        }
+        if progress.is_due() && asked.iter().any(|node| node.line.is_none()) {
+            progress.tell(partition, &asked);
+            request_statuses(&mut queue, &asked)?;
+        }
+    }
+    let all = asked.iter().all(|node| node.line.as_ref().is_some_and(|line| line.taken));
+    Ok(if all { Exit::Done } else { Exit::Failed })
+}
+
+/// Requests the status of the unfinished nodes, for the next line of [`ProgressLine`]. The tags follow those of the
+/// snapshot requests.
+fn request_statuses(queue: &mut RequestQueue<Reply>, asked: &[AskedNode]) -> Result<(), Failure> {
+    for (tag, node) in (asked.len() as u64..).zip(asked).filter(|(_, node)| node.line.is_none()) {
+        submit(queue, tag, ClientRequest::status(node.target()).within(STATUS_TIMEOUT))?;
+    }
+    Ok(())
+}
+
+fn submit(queue: &mut RequestQueue<Reply>, tag: u64, request: ClientRequest) -> Result<(), Failure> {
+    queue
+        .request(tag, request)
+        .map_err(|_| Failure::failed("--cluster has more nodes than a client can ask at the same time"))
+}
+
+/// A node that was asked.
+struct AskedNode {
+    address: Address,
+    /// The result of the snapshot request, once it is known.
+    line: Option<SnapshotLine>,
+    /// The result of the latest status request.
+    seen: Option<Result<Reply, Error>>,
+}
+
+impl AskedNode {
+    fn new(address: Address) -> AskedNode {
+        AskedNode { address, line: None, seen: None }
+    }
+
+    fn target(&self) -> Target {
+        Target::Address(self.address.clone())
+    }
+
+    /// Describes why this node's snapshot is still pending.
+    fn waits_for(&self) -> String {
+        let address = &self.address;
+        match &self.seen {
+            None => format!("{address} has not answered yet"),
+            Some(Ok(Reply::Status(status))) if !status.waiting.is_empty() => {
+                format!("{address} does not serve its log: {}", status.waiting)
+            }
+            Some(Ok(Reply::Status(status))) if !status.disk_trouble.is_empty() => {
+                format!("{address} runs, its disk is {}", status.disk_trouble)
+            }
+            Some(Ok(_)) => format!("{address} runs, and has not finished it"),
+            Some(Err(_)) => format!("{address} cannot be reached"),
+        }
+    }
+}
+
+/// Reports progress on stderr: one updating line on a terminal, or a new line every few seconds elsewhere.
+struct ProgressLine {
+    terminal: bool,
+    begun: clock::Moment,
+    told: clock::Moment,
+    step: Duration,
+    timeout: Duration,
+}
+
+impl ProgressLine {
+    fn new(timeout: Duration) -> ProgressLine {
+        let (terminal, now) = (std::io::stderr().is_terminal(), clock::now());
+        let step = if terminal { TOLD.0 } else { TOLD.1 };
+        ProgressLine { terminal, begun: now, told: now, step, timeout }
+    }
+
+    fn is_due(&self) -> bool {
+        clock::now().since(self.told) >= self.step
+    }
+
+    fn tell(&mut self, partition: u64, asked: &[AskedNode]) {
+        self.told = clock::now();
+        let (for_now, most) = (self.told.since(self.begun).as_secs(), self.timeout.as_secs_f64());
+        let waits: Vec<String> =
+            asked.iter().filter(|node| node.line.is_none()).map(AskedNode::waits_for).collect();
+        let line = format!(
+            "waiting for a snapshot of partition {partition} for {for_now} s of {most} s: {}",
+            waits.join("; ")
+        );
+        // A terminal that is gone is no reason to stop.
+        let _ = if self.terminal {
+            write!(std::io::stderr(), "\r\x1b[K{line}")
+        } else {
+            writeln!(std::io::stderr(), "{line}")
+        };
+    }
+
+    /// Erases the progress line before a result is printed.
+    fn clear(&self) {
+        if self.terminal {
+            let _ = write!(std::io::stderr(), "\r\x1b[K");
+        }
+    }
+}
+
+impl SnapshotLine {
+    fn new(
+        address: &Address,
+        partition: u64,
+        result: Result<Reply, Error>,
+        timeout: Duration,
+    ) -> SnapshotLine {
+        let line = SnapshotLine {
+            address: address.to_string(),
+            partition,
+            taken: false,
+            index: None,
+            generation: None,
+            bytes: None,
+            error: None,
+        };
+        match result {
+            Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes })) => SnapshotLine {
+                taken: true,
+                index: Some(covered.index.get()),
+                generation: Some(covered.generation.get()),
+                bytes: Some(bytes),
+                ..line
+            },
+            Ok(_) => {
+                let why = "the node sent an answer that does not belong to a snapshot: check that it runs the same version";
+                SnapshotLine { error: Some(why.into()), ..line }
+            }
+            Err(error @ (Error::Unavailable { .. } | Error::Busy { .. })) => {
+                let within = timeout.as_secs_f64();
+                let why = format!(
+                    "no answer within {within} s (--timeout); a node that has begun one goes on with it: {error}"
+                );
+                SnapshotLine { error: Some(why), ..line }
+            }
+            Err(error) => SnapshotLine { error: Some(error.to_string()), ..line },
+        }
+    }
+
+    /// Returns the human-readable line.
+    fn text(&self) -> String {
+        let address = &self.address;
+        match (self.index, self.bytes) {
+            (Some(index), Some(0)) => {
+                format!("{address}: nothing new since the snapshot that covers entries up to {index}")
+            }
+            (Some(index), Some(bytes)) => {
+                format!("{address}: taken, {bytes} bytes, covers entries up to {index}")
+            }
+            _ => {
+                let why = self.error.as_deref().unwrap_or("no reason was given");
+                format!("{address}: none was taken: {why}")
+            }
+        }
+    }
+}

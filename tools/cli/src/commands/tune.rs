@@ -1,0 +1,135 @@
+//! `tidelog tune`: measures a disk and writes a profile.
+
+use crate::commands::bench::node::NodeArgs;
+use crate::failure::{Exit, Failure};
+use crate::output::{Output, OutputArgs, Printer};
+use crate::progress::Bar;
+use crate::{flag, interrupted};
+use std::path::{Path, PathBuf};
+use tidelog_runner::results::write_whole;
+use tidelog_runner::tune::{Goal, PROFILE_HEAD, TuneOptions, tune};
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog tune --dir . --goal throughput --out tuned.toml
+  tidelog tune --dir . --goal latency --rate 20000 --profile nvme --out tuned.toml
+
+The command runs one node in this process and tries numbers of shards and values of the write path's keys. None of them changes durability. \
+The profile sets values only if new rounds confirm a gain, and show no figure of the goal worse. Use it with \
+profile = [\"tuned.toml\"] in a node's configuration, after the profiles that the search started from.
+
+The load saturates the disk: run the command while no node uses it.";
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum GoalName {
+    /// A lower median latency at --rate, and no worse 99th percentile
+    Latency,
+    /// More records per second from --writers
+    Throughput,
+    /// Either of them, at no cost to the other or to the processor time at --rate
+    Balanced,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// A directory on the disk to tune for. The data goes into a new directory below it, which is removed
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// The figures to improve
+    #[arg(long, value_enum, default_value = "balanced")]
+    goal: GoalName,
+    /// The profile to write. Its name ends with .toml
+    #[arg(long, value_name = "FILE")]
+    out: PathBuf,
+    /// Time for the whole search. More time gives longer rounds and decides more candidates. On a very slow disk,
+    /// the confirmation can take longer
+    #[arg(long, value_name = "S", default_value_t = 180, value_parser = clap::value_parser!(u32).range(1..=3600))]
+    seconds: u32,
+    /// Size of each record's payload
+    #[arg(long, value_name = "BYTES", default_value = "1KiB", value_parser = flag::bytes)]
+    payload: u64,
+    /// Records per second at which latency is measured
+    #[arg(long, value_name = "R", default_value_t = 5000, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
+    rate: u32,
+    /// Number of writers with which throughput is measured. Each has one record in flight. Default: 256 for each partition
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    writers: Option<u32>,
+    /// Number of partitions over which the records are spread, and so the most shards that are tried. Default: the
+    /// largest power of two up to half of the cores and up to 32
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    partitions: Option<u32>,
+    #[command(flatten)]
+    output: OutputArgs,
+    #[command(flatten)]
+    node: NodeArgs,
+}
+
+pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
+    if args.out.extension().is_none_or(|extension| extension != "toml") {
+        return Err(Failure::usage(format!("{} does not end with .toml", args.out.display()))
+            .advise("give --out a name such as tuned.toml"));
+    }
+    interrupted::prepare_to_write(&args.out, &format!("# {PROFILE_HEAD}"))?;
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let partitions = args.partitions.unwrap_or(1 << (cores / 2).clamp(1, 32).ilog2());
+    let base = args.node.config(&args.dir, partitions.into())?;
+    check_not_started_from(&args.out, &base.profile, args.node.config.as_deref())?;
+    let options = TuneOptions {
+        goal: match args.goal {
+            GoalName::Latency => Goal::Latency,
+            GoalName::Throughput => Goal::Throughput,
+            GoalName::Balanced => Goal::Balanced,
+        },
+        seconds: args.seconds,
+        payload_bytes: usize::try_from(args.payload).map_err(Failure::usage)?,
+        offered_per_s: args.rate,
+        writers: args.writers.unwrap_or((256 * partitions).min(65_536)),
+    };
+    interrupted::clean_up_on_interrupt(args.dir.clone())?;
+    let tuned = tune(&base, options, &Bar::new())?;
+    // The result is printed even if the file cannot be written, and the other way round.
+    let written = tuned.profile().and_then(|text| write_whole(&args.out, text.as_bytes()));
+    let mut out = Printer::new();
+    match args.output.output {
+        Output::Json => out.object(&tuned)?,
+        Output::Text => out.line(&tuned)?,
+    }
+    out.flush()?;
+    written?;
+    if args.output.output == Output::Text {
+        out.line(format_args!("Wrote {}.", args.out.display()))?;
+        if !tuned.values.is_empty() {
+            let path = std::path::absolute(&args.out).map_err(Failure::failed)?;
+            out.line(format_args!("  next: add {path:?} to the list `profile` in the node's configuration"))?;
+        }
+        out.flush()?;
+    }
+    Ok(Exit::Done)
+}
+
+/// Refuses to replace a profile that the search starts from. The new file has only the changes, so the old values would
+/// be lost. The names of `profiles` begin at the working directory, or beside the file `config`.
+fn check_not_started_from(out: &Path, profiles: &[String], config: Option<&Path>) -> Result<(), Failure> {
+    let Ok(file) = out.canonicalize() else { return Ok(()) };
+    let dirs = [Some(Path::new("")), config.and_then(Path::parent)];
+    let mut paths = dirs.into_iter().flatten().flat_map(|dir| profiles.iter().map(|name| dir.join(name)));
+    if paths.any(|path| path.canonicalize().is_ok_and(|path| path == file)) {
+        let message = format!("the search starts from {}, whose values would be lost", out.display());
+        return Err(Failure::usage(message).advise("give --out another name, or start without that profile"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_profile_that_the_search_starts_from_is_not_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let (out, config) = (dir.path().join("tuned.toml"), dir.path().join("node.toml"));
+        std::fs::write(&out, "").unwrap();
+        let is_refused = |name: &str, config| check_not_started_from(&out, &[name.into()], config).is_err();
+        assert!(is_refused("tuned.toml", Some(config.as_path())) && is_refused(out.to_str().unwrap(), None));
+        assert!(!is_refused("nvme", Some(config.as_path())));
+    }
+}

@@ -1,0 +1,146 @@
+//! Parsing the values of flags: durations, sizes, addresses, partitions.
+
+use chrono::DateTime;
+use std::time::Duration;
+use tidelog::config::unit;
+use tidelog::reads::Address;
+use tidelog::reads::Start;
+use tidelog_runner::clock;
+use tidelog_types::{At, Era, Offset, PartitionId, ReplicatedMs};
+
+/// A duration with its unit: `5s`, `50ms`.
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+    unit::duration(text).map_err(|e| e.to_string())
+}
+
+/// Bytes: a bare number, or a size with its unit: `1024`, `16KiB`.
+pub(crate) fn bytes(text: &str) -> Result<u64, String> {
+    text.parse::<u64>().or_else(|_| unit::size(text).map_err(|e| e.to_string()))
+}
+
+/// A duration of a millisecond or more.
+pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
+    Some(duration(text)?)
+        .filter(|time| time.as_millis() > 0)
+        .ok_or_else(|| "the time must be 1ms or more".into())
+}
+
+/// A limit, or its absence.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Limit<T>(pub(crate) Option<T>);
+
+/// A duration of a millisecond or more, or `none`.
+pub(crate) fn duration_limit(text: &str) -> Result<Limit<Duration>, String> {
+    (text != "none").then(|| positive_duration(text)).transpose().map(Limit)
+}
+
+/// One byte or more, or `none`.
+pub(crate) fn bytes_limit(text: &str) -> Result<Limit<u64>, String> {
+    match (text != "none").then(|| bytes(text)).transpose()? {
+        Some(0) => Err("the size must be 1 byte or more; `none` means no limit".into()),
+        limit => Ok(Limit(limit)),
+    }
+}
+
+/// An offset, with the era in which the records below it were seen: `17`, `17@2`.
+pub(crate) fn place(text: &str) -> Result<At, String> {
+    let (offset, era) = text.split_once('@').map_or((text, None), |(offset, era)| (offset, Some(era)));
+    let number =
+        |text: &str| text.parse().map_err(|_| "write OFFSET or OFFSET@ERA, such as 17 or 17@0".to_owned());
+    Ok(At { offset: Offset(number(offset)?), era: era.map(number).transpose()?.map(Era) })
+}
+
+/// A moment: a time of RFC 3339, a date (at midnight UTC), a time ago, or `@` and milliseconds since 1970.
+pub(crate) fn time(text: &str) -> Result<ReplicatedMs, String> {
+    let iso = DateTime::parse_from_rfc3339(text)
+        .or_else(|_| DateTime::parse_from_rfc3339(&format!("{text}T00:00:00Z")));
+    let ms = match (text.strip_prefix('@'), iso) {
+        (Some(since_1970), _) => since_1970.parse().ok(),
+        (_, Ok(time)) => u64::try_from(time.timestamp_millis()).ok(),
+        _ => duration(text)
+            .ok()
+            .and_then(|ago| u64::try_from(clock::wall().saturating_sub(ago).as_millis()).ok()),
+    };
+    ms.map(ReplicatedMs).ok_or_else(|| {
+        "write a time with its zone (2026-03-01T12:00:00Z), a date in UTC (2026-03-01), a time ago (10min), or `@` and milliseconds since 1970".into()
+    })
+}
+
+/// The start of a read: a [`place`], `first`, `now`, or a [`time`].
+pub(crate) fn start(text: &str) -> Result<Start, String> {
+    match (text, place(text)) {
+        ("first", _) => Ok(Start::First),
+        ("now", _) => Ok(Start::End),
+        (_, Ok(at)) => Ok(Start::At(at)),
+        _ => time(text)
+            .map(Start::Time)
+            .map_err(|how| format!("expected an offset, `first`, `now` or a time: {how}")),
+    }
+}
+
+/// The address of a node: `IP:port` or `host:port`.
+pub(crate) fn address(text: &str) -> Result<Address, String> {
+    text.parse::<Address>().map_err(|e| e.to_string())
+}
+
+/// A partition for an operator: its number, or `core`.
+pub(crate) fn partition(text: &str) -> Result<u64, String> {
+    match text {
+        "core" => Ok(PartitionId::CORE.get()),
+        _ => text.parse().map_err(|_| format!("{text:?} is no partition: write its number, or `core`")),
+    }
+}
+
+/// A number, or `none`.
+pub(crate) fn count_limit(text: &str) -> Result<Limit<u64>, String> {
+    let number =
+        (text != "none").then(|| text.parse().map_err(|_| "give a whole number, or none".to_owned()));
+    number.transpose().map(Limit)
+}
+
+/// A name in a certificate.
+pub(crate) fn principal(text: &str) -> Result<String, String> {
+    tidelog_types::Principal::check_name(text).map(|()| text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_with_and_without_a_unit() {
+        assert_eq!(bytes("1024"), Ok(1024));
+        assert_eq!(bytes("16KiB"), Ok(16384));
+        assert!(bytes("16K").unwrap_err().contains("KiB"));
+        assert!(bytes("-1").is_err());
+    }
+
+    #[test]
+    fn addresses_and_what_is_wrong_with_them() {
+        assert_eq!(address("127.0.0.1:7101"), Ok("127.0.0.1:7101".parse().unwrap()));
+        assert!(address("127.0.0.1").unwrap_err().contains("IP:port"));
+    }
+
+    #[test]
+    fn a_read_begins_where_the_words_say() {
+        assert_eq!((start("first"), start("now")), (Ok(Start::First), Ok(Start::End)));
+        assert_eq!(
+            (start("0"), start("17@2")),
+            (Ok(Offset(0).into()), Ok(At::new(Offset(17), Era(2)).into()))
+        );
+        assert_eq!(start("@1760000000000"), Ok(Start::Time(ReplicatedMs(1_760_000_000_000))));
+        assert!(matches!(start("10min"), Ok(Start::Time(ReplicatedMs(1..)))));
+        for midnight in ["1970-01-02", "1970-01-02T00:00:00Z", "1970-01-02 02:00:00.000+02:00"] {
+            assert_eq!(start(midnight), Ok(Start::Time(ReplicatedMs(86_400_000))), "{midnight}");
+        }
+        for wrong in ["", "2026-02-30", "2026-03-01T12:00:00", "later", "@noon", "-3", "3@"] {
+            assert!(start(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_limit_of_zero_is_not_taken_for_no_limit() {
+        assert_eq!((bytes_limit("none"), bytes_limit("1KiB")), (Ok(Limit(None)), Ok(Limit(Some(1024)))));
+        assert!(bytes_limit("0").is_err() && duration_limit("0s").is_err());
+    }
+}

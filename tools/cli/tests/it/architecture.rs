@@ -1,0 +1,318 @@
+//! `docs/architecture.md` agrees with the repository: its table of edges with the manifests, its table of layers with
+//! the imports of the engine, and every file and folder that it names is there. So are the tests that
+//! `docs/guarantees.md` cites, and the pages that any file names.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+type Edges = BTreeMap<String, BTreeSet<String>>;
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the repository").to_path_buf()
+}
+
+fn text(path: &str) -> String {
+    std::fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// Returns the parts of a text that are enclosed by pairs of `mark`.
+fn between(text: &str, mark: char) -> impl Iterator<Item = &str> {
+    text.split(mark).skip(1).step_by(2)
+}
+
+/// The dependencies of each member of the workspace on other members, those of its tests aside.
+fn manifests() -> Edges {
+    let workspace = text("Cargo.toml");
+    let (_, members) = workspace.split_once("members = [").expect("the members");
+    let (members, _) = members.split_once(']').expect("the end of the members");
+    let expand = |member: &str| match member.strip_suffix('*') {
+        Some(folder) => {
+            let entries = std::fs::read_dir(root().join(folder)).expect("a folder");
+            entries.map(|it| format!("{folder}{}", it.expect("an entry").file_name().display())).collect()
+        }
+        None => vec![member.to_owned()],
+    };
+    between(members, '"')
+        .flat_map(expand)
+        .map(|member| {
+            let manifest = text(&format!("{member}/Cargo.toml"));
+            let (mut section, mut name, mut uses) = ("", "", BTreeSet::new());
+            for line in manifest.lines() {
+                match line.split_once([' ', '.', '=']) {
+                    _ if line.starts_with('[') => section = line,
+                    Some(("name", _)) if section == "[package]" => {
+                        name = between(line, '"').next().expect("a name")
+                    }
+                    Some((key, _)) if section == "[dependencies]" && key.starts_with("tidelog") => {
+                        uses.insert(key.to_owned());
+                    }
+                    _ => {}
+                }
+            }
+            (name.to_owned(), uses)
+        })
+        .collect()
+}
+
+#[test]
+fn the_edges_between_crates_are_those_of_the_manifests() {
+    let page = text("docs/architecture.md");
+    let (_, table) = page.split_once("| Crate | Depends on |\n").expect("the table of edges");
+    let rows = table.lines().skip(1).take_while(|line| line.starts_with('|'));
+    let documented: Edges = rows
+        .map(|row| {
+            let mut names = between(row, '`').map(str::to_owned);
+            (names.next().expect("a crate"), names.collect())
+        })
+        .collect();
+    let found = manifests();
+    assert!(
+        found.len() > 10 && found["tidelog-wal"].contains("tidelog-io"),
+        "the manifests are read: {found:?}"
+    );
+    assert_eq!(documented, found, "left: docs/architecture.md; right: the manifests");
+}
+
+#[test]
+fn every_file_that_the_page_names_is_there() {
+    let page = text("docs/architecture.md");
+    let folders = ["engine/", "net/", "bench/", "tools/", "docs/"];
+    let prose = page.split("```").step_by(2);
+    let named: BTreeSet<&str> = prose
+        .flat_map(|prose| between(prose, '`'))
+        .filter(|name| folders.iter().any(|folder| name.starts_with(folder)))
+        .collect();
+    assert!(named.len() > 30, "the names are found: {named:?}");
+    let missing: Vec<_> = named.into_iter().filter(|name| !root().join(name).exists()).collect();
+    assert!(missing.is_empty(), "docs/architecture.md names what is not there: {missing:?}");
+}
+
+/// Splits source text into words, `::` and single characters. Comment lines and the module of unit tests are left out.
+fn tokens(source: &str) -> Vec<&str> {
+    let code = source.split("\n#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+    let mut tokens = Vec::new();
+    for line in code.lines().map(str::trim).filter(|line| !line.starts_with("//")) {
+        let mut rest = line;
+        while let Some(first) = rest.chars().next() {
+            let word = rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
+            let length = if rest.starts_with("::") { 2 } else { word.max(first.len_utf8()) };
+            tokens.push(&rest[..length]);
+            rest = rest[length..].trim_start();
+        }
+    }
+    tokens
+}
+
+/// Expands the path or `use` tree at the start of `tokens` into `paths`, and returns the tokens after it. A name that
+/// is given with `as` becomes the last segment.
+fn expand<'a>(tokens: &'a [&'a str], mut path: Vec<&'a str>, paths: &mut Vec<Vec<&'a str>>) -> &'a [&'a str] {
+    match tokens {
+        [] | ["}", ..] => tokens,
+        ["{", rest @ ..] => {
+            let mut rest = expand(rest, path.clone(), paths);
+            while let [",", next @ ..] = rest {
+                rest = expand(next, path.clone(), paths);
+            }
+            rest.get(1..).unwrap_or_default()
+        }
+        [segment, "::" | "as", rest @ ..] => {
+            path.push(segment);
+            expand(rest, path, paths)
+        }
+        [segment, rest @ ..] => {
+            path.push(segment);
+            paths.push(path);
+            rest
+        }
+    }
+}
+
+/// Returns the paths that begin where `begins` accepts a token and the one before it.
+fn paths<'a>(tokens: &'a [&'a str], begins: impl Fn(&str, &str) -> bool) -> Vec<Vec<&'a str>> {
+    let mut paths = Vec::new();
+    for at in (1..tokens.len()).filter(|at| begins(tokens[at - 1], tokens[*at])) {
+        expand(&tokens[at..], Vec::new(), &mut paths);
+    }
+    paths
+}
+
+/// The layers of the engine, and the names that the crate's root exports.
+struct Layers {
+    /// The folders of `engine/node/src`, from the top down.
+    order: Vec<String>,
+    /// The folder or other crate from which each export of `lib.rs` comes.
+    homes: BTreeMap<String, String>,
+}
+
+impl Layers {
+    fn read() -> Layers {
+        let page = text("docs/architecture.md");
+        let (_, table) = page.split_once("| Layer | Content |\n").expect("the table of layers");
+        let rows = table.lines().skip(1).take_while(|line| line.starts_with('|'));
+        let folders = rows.filter_map(|row| between(row, '`').next()?.strip_prefix("engine/node/src/"));
+        let lib = text("engine/node/src/lib.rs");
+        let tokens = tokens(&lib);
+        let homes = paths(&tokens, |before, _| before == "use").into_iter().map(|mut path| {
+            path.retain(|segment| !["crate", "self"].contains(segment));
+            (path[path.len() - 1].to_owned(), path[0].to_owned())
+        });
+        Layers {
+            order: folders.map(str::to_owned).collect(),
+            homes: homes.filter(|(name, _)| name != "*").collect(),
+        }
+    }
+
+    /// Returns the paths in the source of `file` that lead neither into its own layer, nor into a lower one, nor into
+    /// another crate. `file` is relative to `engine/node/src`.
+    fn upward(&self, file: &str, source: &str) -> Vec<String> {
+        let module = file.trim_end_matches(".rs").trim_end_matches("/mod");
+        let layer = module.split('/').next().unwrap_or_default();
+        let Some(own) = self.order.iter().position(|it| it == layer) else {
+            return vec![format!("{file} is in no layer")];
+        };
+        let tokens = tokens(source);
+        let mut paths = paths(&tokens, |before, token| before != "::" && ["crate", "super"].contains(&token));
+        // A single word is a visibility, as in `pub(crate)`.
+        paths.retain(|path| path.len() > 1);
+        let is_allowed = |path: &[&str]| {
+            let mut absolute: Vec<&str> = module.split('/').collect();
+            for segment in path {
+                match *segment {
+                    "crate" => absolute.clear(),
+                    "super" => _ = absolute.pop(),
+                    "self" => {}
+                    name => absolute.push(name),
+                }
+            }
+            let first = absolute.first().copied().unwrap_or_default();
+            let home = self.homes.get(first).map_or(first, String::as_str);
+            home.starts_with("tidelog_") || self.order[own..].iter().any(|it| it == home)
+        };
+        let refused = paths.iter().filter(|path| !is_allowed(path));
+        refused.map(|path| format!("{file} uses {}", path.join("::"))).collect()
+    }
+}
+
+/// Lists the files below a folder of `engine/node/src`, without those of unit tests.
+fn engine_files(folder: &str) -> Vec<String> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(root().join("engine/node/src").join(folder)).expect("a folder") {
+        let name = entry.expect("an entry").file_name().into_string().expect("a name");
+        match name.as_str() {
+            "tests" | "tests.rs" => {}
+            _ if name.ends_with(".rs") => files.push(format!("{folder}{name}")),
+            _ if !name.contains('.') => files.extend(engine_files(&format!("{folder}{name}/"))),
+            _ => {}
+        }
+    }
+    files
+}
+
+#[test]
+fn the_folders_of_the_engine_import_only_downward() {
+    let layers = Layers::read();
+    let mut files = engine_files("");
+    files.retain(|file| file != "lib.rs" && file != "internal.rs");
+    assert!(files.len() > 50, "the files are found: {files:?}");
+    let upward: Vec<String> = files
+        .iter()
+        .flat_map(|file| layers.upward(file, &text(&format!("engine/node/src/{file}"))))
+        .collect();
+    assert!(upward.is_empty(), "these break the order of the layers in docs/architecture.md: {upward:#?}");
+}
+
+#[test]
+fn an_upward_import_is_found_in_every_spelling() {
+    let layers = Layers::read();
+    let cases = [
+        ("replica/a.rs", "use crate::shard::Shard;", 1),
+        ("replica/a.rs", "fn f(_: &crate::node::Node) {}", 1),
+        ("replica/a.rs", "use crate::{\n    model::{a, b as c},\n    shard::{D, E},\n};", 2),
+        ("replica/a.rs", "use super::super::shard::Shard;", 1),
+        ("replica/mod.rs", "use super::shard::Shard;", 1),
+        ("replica/a.rs", "use crate::Engine;", 1),
+        ("model/a.rs", "use crate::Event;", 1),
+        ("replica/a.rs", "use crate::internal::Shard;", 1),
+        ("replica/a.rs", "use crate::*;", 1),
+        ("replica/a.rs", "use crate as root;", 1),
+        ("beside.rs", "", 1),
+        ("replica/a.rs", "use super::shard::Inner; pub(crate) use crate::replica::B;", 0),
+        (
+            "replica/a.rs",
+            "use crate::{EngineError, Event, config::Config, request::Request, state_machine::Fatal};",
+            0,
+        ),
+        (
+            "replica/a.rs",
+            "/// [`crate::Engine`]\n#[cfg(test)]\nmod tests {\n    use crate::node::Node;\n}",
+            0,
+        ),
+    ];
+    for (file, source, expected) in cases {
+        let upward = layers.upward(file, source);
+        assert_eq!(upward.len(), expected, "{file}: {source}: {upward:?}");
+    }
+}
+
+/// Returns the path and content of each text file below `folder`. The files of Git and of builds are left out.
+fn text_files(folder: &str) -> Vec<(String, String)> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(root().join(folder)).expect("a folder") {
+        let entry = entry.expect("an entry");
+        let path = format!("{folder}{}", entry.file_name().to_string_lossy());
+        if path == ".git" || path.starts_with("target") || entry.path().join("CACHEDIR.TAG").exists() {
+            continue;
+        }
+        if entry.file_type().expect("a type").is_dir() {
+            files.extend(text_files(&format!("{path}/")));
+        } else if let Ok(content) = std::fs::read_to_string(entry.path()) {
+            files.push((path, content));
+        }
+    }
+    files
+}
+
+#[test]
+fn every_test_that_the_guarantees_cite_is_there() {
+    let files = text_files("");
+    let mut tests: BTreeSet<&str> = BTreeSet::new();
+    for (path, content) in &files {
+        if let Some(transcript) = path.strip_prefix("engine/consensus/tests/testdata/") {
+            tests.extend(transcript.strip_suffix(".txt"));
+        } else if path.ends_with(".rs") {
+            tests.extend(content.split("fn ").skip(1).filter_map(|rest| rest.split('(').next()));
+        }
+    }
+    let page = text("docs/guarantees.md");
+    let parts: Vec<&str> = page.split('`').skip(1).collect();
+    let mut cited = Vec::new();
+    // A citation is a name in snake case, in a list in parentheses or in the last column of a table.
+    for pair in parts.chunks(2) {
+        let (name, after) = (pair[0], pair[1]);
+        let is_name = name.contains('_') && name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'));
+        if is_name && (after.starts_with(')') || after.trim() == "," || after.starts_with(" |\n")) {
+            cited.push(name);
+        }
+    }
+    assert!(cited.len() > 80, "the citations are found: {cited:?}");
+    cited.retain(|name| !tests.contains(name));
+    assert!(cited.is_empty(), "docs/guarantees.md cites tests that are not there: {cited:?}");
+}
+
+#[test]
+fn every_page_that_a_file_names_is_there() {
+    let (mut count, mut missing) = (0, Vec::new());
+    for (path, content) in text_files("") {
+        for word in content.split(|c: char| !c.is_alphanumeric() && !"/._-".contains(c)) {
+            let page = word.trim_start_matches(['.', '/']).trim_end_matches('.');
+            if page.starts_with("docs/") && page.ends_with(".md") {
+                count += 1;
+                if !root().join(page).exists() {
+                    missing.push(format!("{path} names {page}"));
+                }
+            }
+        }
+    }
+    assert!(count > 50, "the names are found: {count}");
+    assert!(missing.is_empty(), "these pages are not there: {missing:#?}");
+}

@@ -1,0 +1,223 @@
+//! The references of the documentation: every relative link in a Markdown file of the repository, and every
+//! `#anchor`, leads somewhere, `docs/SUMMARY.md` lists every page of `docs/`, and the messages that
+//! `docs/operations.md` explains are those of the program.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path, PathBuf};
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the repository").to_path_buf()
+}
+
+/// Every Markdown file of the repository, by its path in it. Hidden folders and build output are left out.
+fn pages() -> BTreeMap<PathBuf, String> {
+    let (root, mut pages, mut folders) = (root(), BTreeMap::new(), vec![PathBuf::new()]);
+    while let Some(folder) = folders.pop() {
+        for entry in std::fs::read_dir(root.join(&folder)).expect("a folder") {
+            let entry = entry.expect("an entry");
+            let name = entry.file_name().into_string().expect("a name in UTF-8");
+            let path = folder.join(&name);
+            if entry.file_type().expect("a type").is_dir() {
+                if !name.starts_with('.') && !name.starts_with("target") {
+                    folders.push(path);
+                }
+            } else if name.ends_with(".md") {
+                let page = std::fs::read_to_string(root.join(&path)).expect("a page");
+                pages.insert(path, page);
+            }
+        }
+    }
+    pages
+}
+
+/// The lines of a page without its code blocks, each with its number.
+fn prose(page: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut in_code = false;
+    page.lines().enumerate().filter_map(move |(number, line)| {
+        let fence = line.trim_start().starts_with("```");
+        in_code ^= fence;
+        (!fence && !in_code).then_some((number + 1, line))
+    })
+}
+
+/// A line without its `code`.
+fn without_code(line: &str) -> String {
+    line.split('`').step_by(2).collect::<Vec<_>>().join("``")
+}
+
+/// The targets of a line's links: `[text](target)`.
+fn targets(line: &str) -> Vec<String> {
+    let line = without_code(line);
+    let after = line.split("](").skip(1);
+    after.filter_map(|rest| rest.split_once(')').map(|(target, _)| target.to_owned())).collect()
+}
+
+/// The anchors of a page's headings, as GitHub and mdBook make them.
+fn anchors(page: &str) -> BTreeSet<String> {
+    let mut seen = BTreeMap::new();
+    let headings = prose(page).filter(|(_, line)| line.starts_with('#'));
+    let slugs = headings.map(|(_, line)| {
+        let text = line.trim_start_matches('#').trim().to_lowercase();
+        let kept = text.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
+        kept.map(|c| if c == ' ' { '-' } else { c }).collect::<String>()
+    });
+    slugs
+        .map(|slug| {
+            let before: &mut usize = seen.entry(slug.clone()).or_default();
+            *before += 1;
+            if *before == 1 { slug } else { format!("{slug}-{}", *before - 1) }
+        })
+        .collect()
+}
+
+/// Returns a path without `.` and `..`, or `None` if it leads out of the repository.
+fn plain(path: &Path) -> Option<PathBuf> {
+    let mut plain = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::Normal(name) => plain.push(name),
+            Component::CurDir => {}
+            Component::ParentDir => {
+                if !plain.pop() {
+                    return None;
+                }
+            }
+            Component::Prefix(_) | Component::RootDir => return None,
+        }
+    }
+    Some(plain)
+}
+
+/// Returns why a link is broken, or `None` if it is good or leads to another site.
+fn fault(from: &Path, target: &str, pages: &BTreeMap<PathBuf, String>) -> Option<String> {
+    if target.contains("://") || target.starts_with("mailto:") {
+        return None;
+    }
+    let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+    let path = if file.is_empty() { from.to_path_buf() } else { from.parent()?.join(file) };
+    let Some(path) = plain(&path).filter(|path| root().join(path).exists()) else {
+        return Some("there is no such file".to_owned());
+    };
+    if anchor.is_empty() {
+        return None;
+    }
+    let page = pages.get(&path)?;
+    (!anchors(page).contains(anchor)).then(|| format!("{} has no heading #{anchor}", path.display()))
+}
+
+#[test]
+fn every_link_leads_somewhere() {
+    let pages = pages();
+    assert!(pages.len() > 10, "the pages are found: {}", pages.len());
+    let mut faults = Vec::new();
+    for (path, page) in &pages {
+        for (number, line) in prose(page) {
+            for target in targets(line) {
+                if let Some(fault) = fault(path, &target, &pages) {
+                    faults.push(format!("{}:{number}: {target}: {fault}", path.display()));
+                }
+            }
+        }
+    }
+    assert!(faults.is_empty(), "links that lead nowhere:\n{}", faults.join("\n"));
+}
+
+#[test]
+fn the_summary_lists_every_page() {
+    let pages = pages();
+    let summary = pages.get(Path::new("docs/SUMMARY.md")).expect("docs/SUMMARY.md");
+    let listed: BTreeSet<PathBuf> = prose(summary)
+        .flat_map(|(_, line)| targets(line))
+        .filter_map(|target| plain(&Path::new("docs").join(target)))
+        .collect();
+    let missing: Vec<_> = pages
+        .keys()
+        .filter(|path| path.starts_with("docs") && !path.ends_with("SUMMARY.md") && !listed.contains(*path))
+        .collect();
+    assert!(missing.is_empty(), "pages that docs/SUMMARY.md does not list: {missing:?}");
+}
+
+/// The examples of this page belong to several workspaces. They are excerpts of files that those compile.
+#[test]
+fn the_ways_to_embed_quote_their_sources() {
+    let page = std::fs::read_to_string(root().join("docs/ways-to-embed.md")).expect("the page");
+    let sections: Vec<&str> = page.split("\n## ").skip(1).collect();
+    assert_eq!(sections.len(), page.matches("](#").count(), "each way of the table has a section");
+    for section in sections {
+        let (text, code) = section.split_once("```rust\n").expect("an example");
+        let file = text.lines().flat_map(targets).last().expect("a link to the source");
+        let source = std::fs::read_to_string(root().join("docs").join(&file)).expect("the source");
+        let mut lines = source.lines();
+        for quoted in code.lines().map(str::trim).take_while(|line| *line != "```") {
+            assert!(quoted == "// …" || lines.any(|line| line.ends_with(quoted)), "{file} lacks `{quoted}`");
+        }
+    }
+}
+
+/// Returns the program's source without comments and tests.
+fn program() -> String {
+    let (root, mut code) = (root(), String::new());
+    let mut folders = ["engine", "net", "tools"].map(|name| root.join(name)).to_vec();
+    while let Some(folder) = folders.pop() {
+        for entry in std::fs::read_dir(folder).expect("a folder") {
+            let path = entry.expect("an entry").path();
+            let name = path.file_name().expect("a name").to_string_lossy().into_owned();
+            if path.is_dir() {
+                if !["tests", "simulator"].contains(&name.as_str()) {
+                    folders.push(path);
+                }
+            } else if name.ends_with(".rs") {
+                let text = std::fs::read_to_string(&path).expect("a source file");
+                let text = text.split("\nmod tests {").next().unwrap_or_default();
+                let lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+                lines.for_each(|line| code.extend([line, "\n"]));
+            }
+        }
+    }
+    code
+}
+
+/// Returns the parts of a quoted message that are contiguous in the source. A message is split at `…`, names and
+/// numbers, and at colons, where the program joins a subject and its problem.
+fn fixed_parts(message: &str) -> Vec<String> {
+    let varies = |word: &str| {
+        let word = word.trim_matches(|c: char| c.is_ascii_punctuation());
+        matches!(word, "N" | "DIR") || word.starts_with(|c: char| c.is_ascii_digit())
+    };
+    let mut parts = vec![String::new()];
+    for word in message.replace(": ", "…").split('…').flat_map(|part| part.split_whitespace().chain(["N"]))
+    {
+        match parts.last_mut() {
+            Some(part) if !varies(word) => part.extend([if part.is_empty() { "" } else { " " }, word]),
+            _ => parts.push(String::new()),
+        }
+    }
+    // A single word would be found anywhere.
+    parts.retain(|part| part.contains(' '));
+    parts
+}
+
+/// Somebody who searches for a message of the program finds it in the table.
+#[test]
+fn the_messages_that_are_explained_are_those_of_the_program() {
+    let page = std::fs::read_to_string(root().join("docs/operations.md")).expect("the page");
+    let table = page.split("## Messages and what to do").nth(1).expect("the section");
+    let rows = table.lines().skip(1).take_while(|line| !line.starts_with('#'));
+    let cells = rows.filter_map(|row| row.strip_prefix("| ")?.split(" | ").next());
+    let program = program();
+    let (mut quoted, mut missing) = (0, Vec::new());
+    for cell in cells {
+        // Names of fields and files are one word.
+        let cell = cell.replace("`` ", "``").replace(" ``", "``");
+        let quotes: Vec<&str> =
+            if cell.contains("``") { cell.split("``").collect() } else { cell.split('`').collect() };
+        for part in quotes.into_iter().skip(1).step_by(2).flat_map(fixed_parts) {
+            quoted += 1;
+            if !program.contains(&part) {
+                missing.push(part);
+            }
+        }
+    }
+    assert!(quoted > 25, "the table is found: {quoted} messages");
+    assert!(missing.is_empty(), "no message of the program has these words:\n{}", missing.join("\n"));
+}

@@ -1,0 +1,83 @@
+//! The admin port, `cluster health`, `top` and `debug bundle` on real nodes.
+
+use crate::clock::wait_for;
+use crate::cluster::{Cluster, Shape};
+use crate::command::PROGRAM;
+use crate::node::{self, ProcessExt};
+use serde_json::Value;
+use std::io::{Read, Write};
+use std::process::Command;
+
+const ADMIN: &str = "[admin]\nlisten = \"127.0.0.1:0\"\ncursor_bytes = \"1KiB\"\n";
+
+fn get(ready: &Value, path: &str) -> String {
+    let mut stream = std::net::TcpStream::connect(ready["admin"].as_str().expect("an admin port")).unwrap();
+    stream.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).unwrap();
+    std::io::read_to_string(stream).unwrap()
+}
+
+#[test]
+fn a_node_is_seen_through_its_admin_port_and_the_commands() {
+    let mut cluster = Cluster::prepare(&Shape { nodes: 1, extra: ADMIN, ..Shape::default() });
+    let ready = cluster.start_node(1);
+    let scrape_with = |name: &str, value: &str| {
+        let has = |page: &String| page.lines().any(|line| line.starts_with(name) && line.ends_with(value));
+        wait_for(name, || Some(get(&ready, "/metrics")).filter(has))
+    };
+    cluster.append_all(&format!("{}\n", "r".repeat(100)).repeat(50), &[]);
+    let few = scrape_with("tidelog_append_seconds_count", " 50");
+    assert!(few.contains("# TYPE tidelog_requests_total counter\ntidelog_requests_total{"), "{few}");
+    for name in few.lines().filter_map(|line| line.strip_prefix("# TYPE tidelog_")?.split(' ').next()) {
+        assert!(
+            include_str!("../../../../docs/monitoring.md").contains(&format!("`{name}")),
+            "{name} is described"
+        );
+    }
+    cluster.done(&["log", "create", "many", "--partitions", "100"]);
+    cluster.done(&["cursor", "set", "reader", "--offset", "0"]);
+    assert_eq!(scrape_with("tidelog_partitions_led", " 102.0").lines().count(), few.lines().count());
+    assert!(get(&ready, "/metrics/logs").contains("log=\"many\"} 100.0"));
+    assert!(get(&ready, "/livez").starts_with("HTTP/1.1 200"));
+
+    scrape_with("tidelog_symptom", "\"cursor_behind\"} 1.0");
+    let health = cluster.command(&["cluster", "health", "--wait", "60s"]);
+    assert!(health.code == 0 && health.stdout.contains("on node 1, the cursor reader holds"), "{health:?}");
+    assert_eq!(cluster.done(&["node", "list"])[0]["leads"], 102);
+    assert_eq!(cluster.done(&["top", "--count", "1"])[0]["logs"].as_array().map(Vec::len), Some(2));
+
+    let file = cluster.place(1).config.with_file_name("bundle.tar.gz");
+    cluster.done(&[
+        "debug",
+        "bundle",
+        "--out",
+        file.to_str().unwrap(),
+        "--admin",
+        ready["admin"].as_str().unwrap(),
+    ]);
+    let mut bundle = String::new();
+    flate2::read::GzDecoder::new(std::fs::File::open(file).unwrap()).read_to_string(&mut bundle).unwrap();
+    for part in ["node-1/status.json", "tidelog_live", "segment_size", "\"kernel\""] {
+        assert!(bundle.contains(part), "{part}");
+    }
+    assert_eq!(bundle.matches("symptom=\"cursor_behind\"").count(), 1, "the symptom is logged once");
+    assert!(!bundle.contains("a record\n"));
+    cluster.stop();
+}
+
+/// Otherwise `systemctl start` on the first node would wait for the others.
+#[test]
+fn systemd_hears_of_a_node_whose_peers_are_missing_and_the_log_can_be_json() {
+    let cluster = Cluster::prepare(&Shape::default());
+    let path = cluster.place(1).config.with_file_name("notify");
+    let (socket, mut message) = (std::os::unix::net::UnixDatagram::bind(&path).unwrap(), [0; 64]);
+    let mut serve = Command::new(PROGRAM);
+    serve.args(["serve", "--config", cluster.place(1).config_name()]);
+    serve.env("NOTIFY_SOCKET", path).env("TIDELOG_LOG_FORMAT", "json");
+    let node = node::spawn(serve);
+    socket.set_nonblocking(true).unwrap();
+    for expected in ["READY=1\n", "WATCHDOG=1\n"] {
+        let bytes = wait_for(expected, || socket.recv(&mut message).ok());
+        assert_eq!(&message[..bytes], expected.as_bytes());
+    }
+    node.wait_logged(&["\"level\":\"INFO\",\"message\":\"opening\""]);
+}

@@ -1,0 +1,23 @@
+"""Chaos tests with real nodes. TIDELOG names the program, and CHAOS_DIR the folder for work files. See tools/test/chaos/README.md."""
+
+import sys
+
+sys.dont_write_bytecode = True
+import rig
+from backups import backup, backup_reads, pruning
+from commands import proxy, replace, tails
+from compatibility import compatibility
+from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
+from fleet import brakes, hosts
+from handshakes import connections
+from kafka import clients, kafka, kcat, pipelines
+from members import members
+from monitoring import monitoring
+from storage import storage
+from store import remote_wal
+from suites import suite
+from together import together
+from trust import trust
+
+WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, levels, shards, replace, tails, members, backup, connections]
+rig.main(__doc__, [*WITH_TLS, compatibility, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, clients, pipelines, suite, together], WITH_TLS)

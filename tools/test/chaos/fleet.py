@@ -1,0 +1,171 @@
+"""Hosts with several drives, and a cluster that heals by itself."""
+
+import asyncio
+import fcntl
+import json
+import os
+import re
+import signal
+import subprocess
+from pathlib import Path
+
+import tidelog
+from rig import EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH, must, require, say, until
+
+PAGE = Path(__file__).resolve().parents[3] / 'docs/nvme.md'
+HOSTS = 'db1', 'db2', 'db3'
+HEAL_AFTER = 15
+# The time until a node counts as away, and some to spare.
+NOTICED = 15
+
+# They play the programs that need a real host. The first process of each host has its id in the file of its name.
+STAND_INS = {
+    'ssh': 'host=$1; shift; exec nsenter --target $(cat $HOSTS/$host) --net --mount --uts sh -c "$*"',
+    'scp': 'for from in "$@"; do [ "$from" = . ] || ssh ${from%%:*} "cd $(dirname "${from#*:}") && tar c ${from##*/}" | tar x; done',
+    'systemctl': 'for unit; do case $unit in tidelog@*) id=${unit#*@}\n'
+                 'setsid tidelog serve --config /etc/tidelog/$id.toml </dev/null >$HOSTS/n$id.log 2>&1 & ;; esac; done',
+}
+
+
+async def make_hosts(root):
+    """Each host has its own network, name, working directory, /etc/tidelog, /mnt and two drives."""
+    os.makedirs(f'{root}/bin')
+    os.symlink(os.path.abspath(tidelog.BIN), f'{root}/bin/tidelog')
+    for name, text in STAND_INS.items():
+        Path(root, 'bin', name).write_text(f'#!/bin/sh\n{text}\n')
+        os.chmod(f'{root}/bin/{name}', 0o755)
+    os.environ.update(PATH=f'{root}/bin:' + os.environ['PATH'], HOSTS=root)
+    await must('sh', '-ec', f"""cd {root}; mkdir shell; cp -a /etc etc; mount --bind etc /etc; mkdir -p /etc/tidelog
+        grep -q ^tidelog: /etc/passwd || {{ echo tidelog:x:710:710::/: >>/etc/passwd; echo tidelog:x:710: >>/etc/group; }}
+        ip link add hosts up type bridge; ip address add 192.0.2.9/24 dev hosts""")
+    for number, host in enumerate(HOSTS, 1):
+        first = subprocess.Popen(['unshare', '--net', '--mount', '--uts', 'sleep', 'infinity'])
+        await until('the namespaces of a host', lambda: Path(f'/proc/{first.pid}/comm').read_text() == 'sleep\n')
+        Path(root, host).write_text(str(first.pid))
+        await must('sh', '-ec', f"""echo 192.0.2.{number} {host} >>/etc/hosts
+            ip link add {host} up master hosts type veth peer eth0 netns {first.pid}""")
+        # A loop device ends when its holder does. The real /dev stays as it is.
+        await must('ssh', host, f"""set -e; hostname {host}; ip address add 192.0.2.{number}/24 dev eth0; ip link set eth0 up; ip link set lo up
+            for place in /mnt /etc/tidelog {root}/shell; do mount -t tmpfs -o mode=755 none $place; done
+            mkdir {root}/{host}.dev; mount -t tmpfs none {root}/{host}.dev; cp -a /dev/null /dev/urandom /dev/zero {root}/{host}.dev
+            for drive in 1 2; do
+                truncate -s 16G {root}/{host}-$drive.img; loop=$(losetup --find --show {root}/{host}-$drive.img)
+                sleep infinity <$loop >/dev/null 2>&1 &
+                exec 3<$loop; losetup --detach $loop; cp -a $loop {root}/{host}.dev/nvme${{drive}}n1
+            done
+            mount --move {root}/{host}.dev /dev""")
+
+
+async def follow_page(root, shorten):
+    """Runs each block of the page on the hosts that its first line names. The hosts take turns, because they share the cores."""
+    exports = ''
+    for where, block in re.findall(r'```sh\n# On (each host|db1)\n(.*?)```', PAGE.read_text(), re.S):
+        if shorten:
+            block = block.replace('bench shards', 'bench shards --rounds 1 --seconds 0.3').replace('bench sweep', 'bench sweep --rounds 1')
+            block = block.replace('--seconds 120', '--seconds 5').replace('--seconds 30', '--seconds 5').replace('+30 seconds', '+15 seconds')
+        for host in HOSTS if where == 'each host' else [where]:
+            say(f'{host}:', block.splitlines()[0], '…')
+            Path(root, 'block').write_text(f'cd {root}/shell\n{exports}{block}')
+            code, out, err = await tidelog.run('ssh', host, f'bash -e {root}/block 2>&1')
+            with open(f'{root}/page.txt', 'a') as printed:
+                printed.write(f'--- {host}\n{block}{out}')
+            require(code == 0, 'a command of the page has failed', block, out[-3000:], err)
+        exports += ''.join(re.findall(r'^export .*\n', block, re.M))
+
+
+async def hosts(rig, literally=False):
+    """Three hosts with two drives each follow docs/nvme.md. Then the drive of the core's leader is destroyed under load.
+
+    Without `literally`, the measurements are shorter than the page says.
+    """
+    await make_hosts(rig.root)
+    await follow_page(rig.root, not literally)
+
+    async def file_of_db1(name):
+        return (await tidelog.run('ssh', 'db1', f'cat {rig.root}/shell/{name}'))[1]
+
+    page = await file_of_db1('report.html')
+    Path(rig.root, 'report.html').write_text(page)
+    require(all(words in page for words in ('append sweep', 'scaling over shards', '3 generators', 'db3-b')), 'the report lacks a part')
+    total, *runs = [json.loads(await file_of_db1(f'{name}.json'))['reports'][0] for name in ('all', *(f'load-{host}' for host in HOSTS))]
+    require(total['due'] == sum(run['due'] for run in runs) > 0, 'the merged count is not the sum')
+    for figure in 'p50', 'p99', 'max':
+        own = [run['latency_us'][figure] for run in runs]
+        require(min(own) <= total['latency_us'][figure] <= max(own), f'the merged {figure} is outside those of the generators')
+
+    commands = tidelog.Commands(lambda: [f'{host}:{port}' for host in HOSTS for port in (7101, 7201)])
+    await must(*commands.line('cluster', 'set', heal_after=f'{HEAL_AFTER}s'))
+    await must(*commands.line('log', 'create', 'kept', partitions=12))
+    writers = [await commands.spawn('append', log='kept', partition=number, session=f'w{number}', first_sequence=1, timeout='60s')
+               for number in range(12)]
+    sent = 0
+
+    async def write():
+        nonlocal sent
+        while True:
+            for writer in writers:
+                require(writer.returncode is None, 'a writer has ended')
+                writer.stdin.write(b'%d\n' % sent)
+            sent += 1
+            await asyncio.sleep(0.1)
+
+    load, outcomes = rig.spawn(write()), [rig.spawn(writer.stdout.read()) for writer in writers]
+    await until('the load', lambda: sent > 30)
+    status = await commands.status()
+    victim = next(node['node'] for node in status for it in node['partitions'] if it['partition'] == node['core_partition'] and it['role'] == 'leader')
+    host, sibling = f'db{victim // 10}', victim // 10 * 10 + 3 - victim % 10
+    require(any(victim in place['voters'] for place in await commands.places()), 'the drive has no replicas')
+    say(f'the drive of node {victim} is destroyed')
+    drive = os.open(Path('/proc', Path(rig.root, host).read_text(), 'root', 'mnt', 'ab'[victim % 10 - 1]), os.O_RDONLY)
+    fcntl.ioctl(drive, EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH)  # XFS has the same number
+    began = tidelog.now()
+
+    async def is_healed():
+        await asyncio.sleep(1)
+        places = await commands.places()
+        return places and not await commands.places(moving=True) and all(
+            sorted(voter // 10 for voter in place['voters']) == [1, 2, 3] and victim not in place['voters'] for place in places)
+
+    await until('all copies to return', is_healed, 120)
+    say(f'all copies have returned after {tidelog.now() - began:.0f} s')
+    load.cancel()
+    for writer, outcome in zip(writers, outcomes):
+        writer.stdin.close()
+        require((await outcome).count(b'"acked"') == sent, 'an append was not acknowledged')
+    for number in range(12):
+        _, out, err = await tidelog.run(*commands.line('read', log='kept', partition=number, node=sibling))
+        require(out.split() == list(map(str, range(sent))), 'the sibling lacks records', number, err)
+
+
+async def brakes(rig):
+    """Six nodes in three zones. A cut zone and a maintenance move no data, and the end of the maintenance does."""
+    await rig.start(partitions=6, shards=(1,) * 6, cuts=True, zone=lambda id: f'zone-{id % 3}')
+    commands = rig.commands
+
+    async def voters():
+        return {place['partition']: place['voters'] for place in await commands.places()}
+
+    async def rests():
+        await asyncio.sleep(3)
+        return not await commands.places(moving=True) and await voters()
+
+    async def stays(why):
+        await asyncio.sleep(HEAL_AFTER + NOTICED)
+        held = [it['text'] for it in (await commands.health())['findings'] if it['kind'] == 'healing_held']
+        require(any(why in text for text in held), 'health does not say why healing waits', held)
+        require(await rests() == before, 'data has moved', why)
+
+    before = await until('the partitions to rest', rests)
+    await must(*commands.line('cluster', 'set', heal_after=f'{HEAL_AFTER}s'))
+    with rig.network.cut([pair for one in (3, 6) for other in (0, 1, 2, 4, 5) for pair in ((one, other), (other, one))]):
+        await stays('too many are away')
+    await must(*commands.line('cluster', 'health', wait='1min'))
+    await must(*commands.line('node', 'maintain', '4', '--for', '1h'))
+    await rig.nodes[4].end(signal.SIGTERM)
+    await stays('maintenance')
+    await must(*commands.line('node', 'maintain', '4', '--for', '0s'))
+
+    async def is_healed():
+        return (now := await rests()) and now.keys() == before.keys() and all(4 not in it and len(it) >= 3 for it in now.values())
+
+    await until('the replicas of node 4 to move', is_healed)

@@ -1,0 +1,234 @@
+//! Writes the corpus, except for the configurations, Kafka's inputs and the headers of the WAL. Some inputs are the worked examples of `docs/formats`.
+
+use core::time::Duration;
+use std::path::Path;
+use tidelog::internal::address_book::AddressBook;
+use tidelog::internal::bootstrap::{BootstrapRecord, Member};
+use tidelog::internal::identity::Identity;
+use tidelog::internal::openings::{PeerOpenings, WalOpening};
+use tidelog::internal::request::{
+    Admin, Batch, Level, Operation, Read, Request, RequestError, Start, UnavailableReason, Write,
+};
+use tidelog::internal::roster::Roster;
+use tidelog_metadata::{AccountChange, Command, Core, Grant, LogSpec, Query, Quota, Right, Statement};
+use tidelog_net::internal::wire::{FrameHeader, FrameKind, HEADER_BYTES, encode_answer, encode_request};
+use tidelog_types::{
+    AppendOptions, ClusterId, Fence, Incarnation, LogId, NodeId, Offset, PartitionId, ResourceId, SessionKey,
+};
+use tidelog_types::{DirectoryKey, Generation, Index, Position, PrincipalId};
+
+fn main() {
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
+    let write = |name: String, bytes: &[u8]| std::fs::write(corpus.join(name), bytes).expect("a file");
+    for (page, number, target) in [
+        ("checkpoint", 0, "checkpoint"),
+        ("checkpoint", 2, "checkpoint"),
+        ("record", 2, "checkpoint"),
+        ("record", 3, "checkpoint"),
+        ("summary", 0, "summary"),
+    ] {
+        write(format!("{target}/{page}-{number}"), &example(page, number));
+    }
+    (0..2).for_each(|number| write(format!("record/example-{number}"), &example("record", number)));
+    let heads: Vec<_> = example("snapshot", 0).chunks(4096).flat_map(|page| page[..64].to_vec()).collect();
+    write("snapshot/example-0".into(), &heads);
+    peers(write);
+    // A handshake, and frames in both directions. The client's last record is then repeated.
+    let talk = [0, 1, 0, 1, 2, 3, 0, 1].map(|action| [action, 0, 16, 7]).concat();
+    write("tls/stranger".into(), &[&[2], &talk[..]].concat());
+    write("tls/node".into(), &[&[0], &talk[..]].concat());
+    write("tls/client".into(), &[&[1], &talk[..], &[2, 0, 0, 0, 10, 23, 0, 0]].concat());
+    write("tls/alert".into(), &[0, 9, 0, 0, 7, 21, 3, 3, 0, 2, 1, 0]);
+    for code in 0..=u8::MAX {
+        if let Some(kind) = FrameKind::from_code(code) {
+            let (meta_max, payload_max) = kind.limits();
+            let (meta, payload) = (meta_max.min(128) as usize, payload_max.min(64));
+            write(format!("frame/kind-{code}"), &frame(kind, &vec![1; meta], payload));
+        }
+    }
+    let mut answers = Vec::new();
+    for error in [
+        RequestError::busy(Duration::from_millis(5)),
+        RequestError::NotLeader { hint: Some(NodeId(2)), address: Some("127.0.0.1:7102".into()) },
+        RequestError::unavailable(UnavailableReason::Opening, "it is being recovered"),
+    ] {
+        encode_answer(&mut answers, 7, &Err(error));
+    }
+    write("frame/answers".into(), &frame(FrameKind::Answers, &answers, 0));
+    let fence = Fence { resource: ResourceId::own(7), token: 3 };
+    let conditional = AppendOptions::new().expect(Offset(1)).fence(fence);
+    let (partition, at) = (PartitionId(0), Offset(1).into());
+    let (name, expiry) =
+        ("backup".parse::<tidelog_types::CursorName>().expect("a name"), Some(Duration::from_secs(60)));
+    let operate = |operation| Request::operate(partition, operation);
+    let (from, to, level, wait_policy) = (Start::At(at), Some(Offset(20)), Level::Local, Default::default());
+    let mut requests = Vec::new();
+    for (name, request) in [
+        ("frame/append", Request::append(partition, AppendOptions::new(), "hello".into())),
+        ("frame/append-if", Request::append(partition, conditional, Batch::from_iter(["a", "", "b"]))),
+        (
+            "frame/read",
+            Request::Read(Read::Records { partition, from, to, bytes_max: 4096, level, wait_policy }),
+        ),
+        ("frame/trim", operate(Operation::Trim { before: at, by: fence.into() })),
+        ("frame/take-over", operate(Operation::TakeOver { key: SessionKey(9), token: Some(4), window: 0 })),
+        (
+            "frame/cursor",
+            operate(Operation::SetCursor { name: name.pack(), at, expiry: expiry.into(), by: fence.into() }),
+        ),
+    ] {
+        let append = encode_request(1, &request);
+        write(name.into(), &append);
+        requests.extend(append);
+    }
+    write("client_connection/log".into(), &[&[0, 50], &requests[..]].concat());
+    write("client_connection/denied".into(), &[&[1, 0], &requests[..]].concat());
+    let connection = |name: &str, requests: &[Request]| {
+        let frames = (1..).zip(requests).flat_map(|(number, request)| encode_request(number, request));
+        write(format!("client_connection/{name}"), &Vec::from_iter([0, 64].into_iter().chain(frames)));
+    };
+    let (voters, address) = (vec![NodeId(1)], "10.0.0.2:7101".parse().expect("an address"));
+    let query = Query::Accounts(PrincipalId::NONE).encode().into();
+    connection(
+        "admin",
+        &[
+            Request::Write(Write::OpenSession { partition, key: SessionKey(9), terms: Default::default() }),
+            Request::Read(Read::Query { partition: PartitionId::CORE, level, wait_policy, query }),
+            Request::Admin(Admin::Snapshot { partition: PartitionId::CORE }),
+            Request::Write(Write::Import { partition, entries: example("record", 0).into() }),
+            Request::Admin(Admin::Reconfigure {
+                partition,
+                expect: Index(0),
+                voters,
+                learners: vec![NodeId(2)],
+                force: true,
+            }),
+            Request::Admin(Admin::Admit { node: NodeId(2), address, replace: false }),
+            Request::Admin(Admin::PrepareRecovery {
+                partition,
+                generation: Generation(9),
+                chosen: NodeId(1),
+            }),
+        ],
+    );
+    let member = |node| Member { node: NodeId(node), incarnation: Incarnation(70 + node) };
+    let identity = Identity {
+        cluster_name: "demo".into(),
+        node: NodeId(2),
+        incarnation: Incarnation(72),
+        shard_count: 1,
+        key_hash: tidelog::internal::MAP_VERSION,
+        bootstrapped: Some(BootstrapRecord { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
+        wal_epoch: 1,
+        place: None,
+        excluded: None,
+        joined: false,
+        skip_eras: 0,
+        feature_level: 2,
+        openings: vec![WalOpening { epoch: 1, name: 9, taken: 0 }],
+    };
+    write("identity/formed".into(), &identity.encode());
+    let (name, holder, time_ms) = (|| "jobs065-OqDsqVvp".to_owned(), || "a".to_owned(), 1000);
+    let put = |lease| Command::Put { key: b"k".to_vec(), value: vec![1], expected: None, lease };
+    let log = [
+        (0, Command::Grant { resource: name(), holder: holder(), time_ms }),
+        (0, Command::Join { group: name(), tasks: 1024, holder: holder(), time_ms }),
+        (3, Command::Tick),
+        (0, put(1)),
+        (4, Command::GiveBack { group: name(), task: 1023, token: 3 }),
+        (1, Command::Keep(vec![1, 2])),
+        (0, Command::Tick),
+        (0, Command::Expire(vec![(1, 1)])),
+        (2, put(0)),
+        (4, Command::Revoke(2)),
+        (0, Command::Drain { node: NodeId(2), drained: true }),
+        (0, Command::create_log(LogId(7), "wal", LogSpec { replicas: Some(1), ..LogSpec::default() })),
+        (4, Command::alter_log(LogId(7), None, LogSpec { partitions: 2, ..LogSpec::default() })),
+        (2, Command::DeleteLog { log: LogId(7), force: false }),
+        (4, Command::DeleteLog { log: LogId(7), force: true }),
+    ];
+    let entry = |(event, command): (u8, Command)| {
+        let bytes = command.encode();
+        [vec![event, u8::try_from(bytes.len()).expect("short")], bytes].concat()
+    };
+    let account = |change| Command::Account { name: "a".into(), change };
+    let limits = [Quota::Keys, Quota::Leases, Quota::Logs, Quota::Partitions].map(|quota| (quota, Some(1)));
+    let authored = [
+        (64, Command::Grant { resource: name(), holder: holder(), time_ms }),
+        (0, account(AccountChange::Grant(vec![Grant::prefix(Right::OwnLogs, "w")]))),
+        (0, account(AccountChange::Limit(limits.into()))),
+        (64, put(1)),
+        (128, Command::Revoke(1)),
+        (64, Command::create_log(LogId(7), "wal", LogSpec { replicas: Some(1), ..LogSpec::default() })),
+        (68, Command::alter_log(LogId(7), None, LogSpec { partitions: 2, ..LogSpec::default() })),
+        (0, account(AccountChange::Revoke)),
+    ];
+    connection(
+        "core",
+        &authored.each_ref().map(|(_, it)| Request::Write(Write::Command { command: it.encode().into() })),
+    );
+    let (mut core, mut saved) = (Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3), Vec::new());
+    for (index, (_, command)) in (1..).zip(&authored[..4]) {
+        core.apply(Position::new(Index(index), Generation(1)), &command.encode());
+    }
+    std::io::copy(&mut core.save(), &mut saved).expect("a state");
+    write("consistent_core/state".into(), &saved);
+    write("consistent_core/accounts".into(), &authored.map(entry).concat());
+    write("consistent_core/log".into(), &log.map(entry).concat());
+}
+
+/// Writes what nodes send to each other, and what they store of it.
+fn peers(write: impl Fn(String, &[u8])) {
+    let (key, address) = (Some(DirectoryKey([7; 32])), "db:7101".parse().expect("an address"));
+    let site = tidelog_metadata::Site { zone: "a".into(), host: "b".into(), shards: 1 };
+    let statement = Statement { number: 1, address, site, key };
+    let roster =
+        Roster { version: 2, access_version: 1, members: [(NodeId(2), (Incarnation(2), key))].into() };
+    let (mut hello, mut book, mut sent) = (tidelog_fuzz::peer_hello(2), AddressBook::default(), Vec::new());
+    book.state((Incarnation(2), false), statement.address.clone(), statement.site.clone(), key);
+    write("peer_files/addresses".into(), &book.encode()[..128]);
+    write("peer_files/peers".into(), &PeerOpenings::default().encode()[..64]);
+    (hello.hello.statement, hello.roster) = (Some(statement), roster);
+    hello.put(&mut sent);
+    write("frame/hello".into(), &sent);
+    write("peer_connection/stranger".into(), &[&[0, 0], &sent[..]].concat());
+    let message = |kind, code, payload| frame(kind, &[&[code][..], &[0; 63]].concat(), payload);
+    let channel = [
+        vec![1, 100],
+        message(FrameKind::Messages, 4, 0),
+        message(FrameKind::Append, 3, 64),
+        frame(FrameKind::Fetched, &[&[1][..], &[0; 15], &[1, 1], &[0; 46]].concat(), 64),
+        message(FrameKind::ShardHeartbeat, 0, 0),
+        sent,
+    ];
+    write("peer_connection/member".into(), &channel.concat());
+}
+
+/// The bytes of a worked example. Each line has an offset and the bytes there.
+fn example(page: &str, number: usize) -> Vec<u8> {
+    let path = format!("{}/../../../docs/formats/{page}.md", env!("CARGO_MANIFEST_DIR"));
+    let (text, mut bytes) = (std::fs::read_to_string(path).expect("a page"), Vec::new());
+    for line in
+        text.split("```hex\n").nth(number + 1).expect("an example").lines().take_while(|it| *it != "```")
+    {
+        let mut words = line.split_whitespace().map(|word| usize::from_str_radix(word, 16).expect("hex"));
+        bytes.resize(words.next().expect("an offset"), 0);
+        bytes.extend(words.map(|byte| byte as u8));
+    }
+    bytes
+}
+
+fn frame(kind: FrameKind, meta: &[u8], payload_len: u32) -> Vec<u8> {
+    let mut padded = meta.to_vec();
+    padded.resize(meta.len().next_multiple_of(HEADER_BYTES), 0);
+    let header = FrameHeader {
+        meta_len: u32::try_from(meta.len()).expect("short"),
+        meta_crc: if meta.is_empty() { 0 } else { crc32c::crc32c(&padded) },
+        payload_len,
+        ..FrameHeader::new(kind, [1, 2, 3, 4, 5])
+    };
+    let mut bytes = header.encode().to_vec();
+    bytes.extend(padded);
+    bytes.resize(bytes.len() + (payload_len as usize).next_multiple_of(HEADER_BYTES), 0);
+    bytes
+}

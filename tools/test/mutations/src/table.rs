@@ -1,0 +1,76 @@
+//! The table of seeded bugs. The head of `bugs.toml` explains the fields.
+
+use crate::Result;
+use serde::Deserialize;
+use std::collections::BTreeSet;
+use std::path::Path;
+
+/// One row.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Bug {
+    pub(crate) name: String,
+    pub(crate) rule: String,
+    pub(crate) invariants: Vec<u8>,
+    pub(crate) edits: Vec<Edit>,
+    caught_by: String,
+}
+
+/// A piece of the product's source, and its faulty replacement.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Edit {
+    #[serde(default)]
+    pub(crate) before: String,
+    pub(crate) text: String,
+    #[serde(default)]
+    pub(crate) after: String,
+    pub(crate) faulty: String,
+}
+
+impl Bug {
+    /// Returns the name of the test that catches the bug, or `None` if seeds catch it.
+    pub(crate) fn test(&self) -> Option<&str> {
+        Some(self.caught_by.as_str()).filter(|name| *name != "seeds")
+    }
+}
+
+pub(crate) fn read(repository: &Path) -> Result<Vec<Bug>> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Table {
+        bug: Vec<Bug>,
+    }
+    let text = std::fs::read_to_string(repository.join("tools/test/mutations/bugs.toml"))?;
+    let table: Table = toml::from_str(&text).map_err(|error| format!("bugs.toml: {error}"))?;
+    let mut names = BTreeSet::new();
+    for Bug { name, invariants, edits, .. } in &table.bug {
+        if name.is_empty() || !names.insert(name) || invariants.is_empty() || edits.is_empty() {
+            return Err(
+                format!("bugs.toml: `{name}` needs a name of its own, an invariant and an edit").into()
+            );
+        }
+    }
+    Ok(table.bug)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::source::Source;
+
+    #[test]
+    fn each_text_occurs_once_and_each_named_test_exists() {
+        let source = Source::read(crate::repository()).unwrap();
+        let mut faults = Vec::new();
+        for bug in super::read(crate::repository()).unwrap() {
+            let texts = bug.edits.iter().filter_map(|edit| source.find(edit).err());
+            let test = bug.test().and_then(|test| source.package_of_test(test).err());
+            faults.extend(texts.chain(test).map(|fault| format!("{}: {fault}", bug.name)));
+        }
+        assert!(
+            faults.is_empty(),
+            "mend these rows of tools/test/mutations/bugs.toml:\n{}",
+            faults.join("\n")
+        );
+    }
+}

@@ -1,0 +1,1 @@
+../../../../../engine/node/examples/doc/counter.rs

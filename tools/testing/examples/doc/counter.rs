@@ -1,1 +1,0 @@
-../../../../engine/examples/doc/counter.rs
