@@ -25,18 +25,18 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 
 #[global_allocator]
-static ALLOCATOR: tidelog_io::conformance::CountingAllocator = tidelog_io::conformance::CountingAllocator;
+static ALLOCATOR: tidelog_io::testing::CountingAllocator = tidelog_io::testing::CountingAllocator;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-const COMMAND: &str = "cargo run --release -p tidelog-cost";
+const COMMAND: &str = "cargo xtask cost";
 const FIGURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/figures.txt");
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let passed = match (&arguments[..], arguments.last().and_then(|name| CostCase::named(name))) {
-        _ if cfg!(debug_assertions) => {
+        _ if tidelog_io::IS_DEV_BUILD => {
             Err(format!("the figures are for an optimised build: run `{COMMAND}`").into())
         }
         ([], _) => check(false),

@@ -4,7 +4,7 @@
 //! by their names. The module itself counts the allocations and the bytes to the disk.
 
 use std::cell::Cell;
-use tidelog_io::conformance::allocations;
+use tidelog_io::testing::allocations;
 use tidelog_io::{BufferPool, Completion, ConnId, Io, IoTag, Op, Wait, Waker};
 use tidelog_types::{Clock, Monotonic};
 

@@ -3,7 +3,7 @@
 //! A caller submits an [`Op`] together with its buffers and an [`IoTag`]. Later it gets one [`Completion`]
 //! with the same token, the result and the buffer. The trait [`Io`] has three back-ends: io_uring
 //! (`UringIo`), plain blocking calls ([`blocking`]) and a simulated world in a crate of its own. All code
-//! above runs unchanged over each of them, and the module `conformance` (feature `testing`) checks them alike.
+//! above runs unchanged over each of them, and the module `conformance` of `tidelog-sim` checks them alike.
 //!
 //! The feature `uring`, which is on by default, contains the back-end over io_uring. Clients do without it.
 //!
@@ -30,12 +30,8 @@ mod backend;
 pub mod blocking;
 mod buffer;
 mod capabilities;
-#[cfg(feature = "testing")]
-pub mod conformance;
 mod cores;
 mod directory;
-#[cfg(feature = "testing")]
-mod file_calls;
 mod foreground;
 mod fork;
 mod guest;
@@ -56,6 +52,8 @@ mod space;
 mod spin;
 mod sys;
 mod table;
+#[doc(hidden)]
+pub mod testing;
 #[cfg(feature = "uring")]
 pub mod uring;
 mod waking;
@@ -65,8 +63,6 @@ pub use blocking::BlockingIo;
 pub use buffer::{AlignedBuf, BufferPool};
 pub use capabilities::{Capabilities, RingFeatures, SwitchedOff};
 pub use cores::{cores, pin_to_core, unpin};
-#[cfg(feature = "testing")]
-pub use file_calls::{FileCall, watch_file_calls};
 pub use foreground::{Foreground, OpHandle};
 pub use fork::ProcessMark;
 pub use guest::{Guest, GuestHandle, Next, wait_readable};
@@ -91,6 +87,11 @@ pub use space::{Space, space};
 pub use sys::{clock, monotonic, random};
 #[cfg(feature = "uring")]
 pub use uring::UringIo;
+
+/// Whether this is a development build, which is at most partly optimised and has the hooks for tests. This crate
+/// decides it for all others, because it is compiled with debug assertions in exactly those builds.
+#[doc(hidden)]
+pub const IS_DEV_BUILD: bool = cfg!(debug_assertions);
 
 use tidelog_types::{Clock, Monotonic};
 

@@ -112,7 +112,8 @@ mod tests {
     use crate::{Batch, Options};
     use std::task::{Poll, Waker};
     use std::time::Duration;
-    use tidelog_io::{BlockingIo, IoOptions, watch_file_calls};
+    use tidelog_io::testing::watch_file_calls;
+    use tidelog_io::{BlockingIo, IoOptions};
 
     /// Opens a log, and gives it a write.
     fn open(dir: &tempfile::TempDir) -> Driver {

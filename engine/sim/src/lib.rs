@@ -48,6 +48,7 @@
 
 mod clock;
 mod config;
+pub mod conformance;
 mod disk;
 mod disk_ops;
 mod fault;

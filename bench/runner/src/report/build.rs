@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 pub struct Build {
     /// The version of the package.
     pub version: String,
-    /// `false` for a build with debug assertions, whose figures say little. `None` if it is not known.
+    /// `false` for a development build, whose figures say little. `None` if it is not known.
     pub optimised: Option<bool>,
     /// The CRC-32C of the executable in hexadecimal digits, or empty if it cannot be read.
     pub id: String,
@@ -22,7 +22,7 @@ impl Build {
         static ID: OnceLock<String> = OnceLock::new();
         Build {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            optimised: Some(!cfg!(debug_assertions)),
+            optimised: Some(!tidelog_io::IS_DEV_BUILD),
             id: ID.get_or_init(|| checksum().map(|crc| format!("{crc:08x}")).unwrap_or_default()).clone(),
         }
     }

@@ -1,8 +1,8 @@
 //! Every back-end of this crate passes the conformance suite with each sync method.
 
 use crate::scratch;
-use tidelog_io::conformance::{Setup, run_all};
 use tidelog_io::{BackEnd, IoOptions, SyncMode, open_back_end};
+use tidelog_sim::conformance::{Setup, run_all};
 use tidelog_types::filled;
 
 fn check(kind: BackEnd, options: &IoOptions) {

@@ -2,11 +2,11 @@
 
 use crate::scratch;
 use std::time::Duration;
-use tidelog_io::conformance::{Setup, run_all};
 use tidelog_io::{
     BackEnd, Foreground, Guest, GuestHandle, Io, IoClass, IoOptions, IoPlan, IoTag, Next, Op, Output,
     RecvBuffer, Storage, TaskWork, Wait, wait_readable,
 };
+use tidelog_sim::conformance::{Setup, run_all};
 use tidelog_types::filled;
 
 fn plans() -> impl Iterator<Item = IoPlan> {

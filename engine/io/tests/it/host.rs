@@ -7,7 +7,7 @@ use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tidelog_io::conformance::{IO_URING_SETUP, forbid};
+use tidelog_io::testing::{IO_URING_SETUP, forbid};
 use tidelog_io::{
     BackEnd, BackEndError, BlockingIo, FileId, Foreground, Io, IoClass, IoErrorKind, IoOptions, IoPlan,
     IoTag, LockError, Op, OpenMode, Output, Storage, SyncMode, TaskWork, UringIo, Wait, lock_directory,

@@ -10,9 +10,10 @@ use std::sync::{Arc, mpsc};
 use std::task::Context;
 use std::thread;
 use std::time::Duration;
+use tidelog_io::testing::watch_file_calls;
 use tidelog_io::{
     BlockingIo, BufferPool, Completion, ConnId, FileId, Foreground, Io, IoOptions, IoTag, Op, OpenMode,
-    Output, SharedFile, Wait, Waker, wait_on_this_thread, watch_file_calls,
+    Output, SharedFile, Wait, Waker, wait_on_this_thread,
 };
 use tidelog_local::internal::{Driver, open_unlocked};
 use tidelog_local::{Batch, Durable, Error, LocalLog};

@@ -77,22 +77,20 @@ pub struct Options {
     /// consistent core has granted are forgotten, because the core knows them.
     pub fences_kept: usize,
     /// The longest delay of a state machine's call on a node without threads. Simulations set it.
-    #[cfg(feature = "testing")]
     pub call_delay_max: Duration,
     /// The highest [feature level](crate::internal::feature_level) that the node supports: that of this program.
     /// Tests of clusters with programs of several versions set a higher one.
     pub feature_level: u32,
     /// A function that is called with each command of the consistent core, after it was applied. Tests panic in it, as a bug
     /// of the state machine would. No configuration sets it.
-    #[cfg(feature = "testing")]
     pub core_fault: Option<fn(&[u8])>,
     /// The snapshot and retention settings.
     pub keep: RetentionOptions,
 }
 
 impl Options {
-    /// Whether the engine was built with the feature `testing`.
-    pub const HAS_TEST_HOOKS: bool = cfg!(feature = "testing");
+    /// Whether the settings for tests take effect. A release build ignores them, unless it has the feature `testing`.
+    pub const HAS_TEST_HOOKS: bool = tidelog_io::IS_DEV_BUILD || cfg!(feature = "testing");
 
     /// Returns the settings of one of `shards` shards.
     pub fn of_shard(&self, shard: ShardId, shards: u32) -> Options {
@@ -163,18 +161,12 @@ impl Options {
 
     /// The delay that a test has set for the calls of state machines.
     pub(crate) fn call_delay_max(&self) -> Duration {
-        cfg_select! {
-            feature = "testing" => self.call_delay_max,
-            _ => Duration::ZERO,
-        }
+        if Options::HAS_TEST_HOOKS { self.call_delay_max } else { Duration::ZERO }
     }
 
     /// The fault that a test has set for the consistent core.
     pub(crate) fn core_fault(&self) -> Option<fn(&[u8])> {
-        cfg_select! {
-            feature = "testing" => self.core_fault,
-            _ => None,
-        }
+        self.core_fault.filter(|_| Options::HAS_TEST_HOOKS)
     }
 
     /// Whether this shard holds the partition, if the node does.
@@ -227,9 +219,7 @@ impl From<&Config> for Options {
             fences_kept: FENCES_MAX / 4 * 3,
             feature_level: crate::model::feature_level::SPOKEN
                 + u32::from(Options::HAS_TEST_HOOKS && config.as_later_version),
-            #[cfg(feature = "testing")]
             core_fault: None,
-            #[cfg(feature = "testing")]
             call_delay_max: Duration::ZERO,
             keep: RetentionOptions {
                 snapshot_every: config.snapshot.every,

@@ -13,7 +13,7 @@ use tidelog::config::{BackEnd, Config};
 use tidelog::embedded::no_machines;
 use tidelog::hosting::{Next, Opening, Shard};
 use tidelog::{Engine, EngineError, PartitionId};
-use tidelog_io::conformance::HeldFile;
+use tidelog_io::testing::HeldFile;
 use tidelog_io::wait_readable;
 
 const BACK_ENDS: [BackEnd; 2] = [BackEnd::Uring, BackEnd::Blocking];

@@ -1,7 +1,7 @@
 //! The simulated world passes the suite that the real back-ends pass.
 
-use tidelog_io::conformance::{Setup, run_all};
 use tidelog_sim::World;
+use tidelog_sim::conformance::{Setup, run_all};
 
 #[test]
 fn the_simulated_world_keeps_the_promises_of_the_seam() {

@@ -3,7 +3,7 @@
 
 use crate::common::{Rig, tiny};
 use std::time::Duration;
-use tidelog_io::conformance::{CountingAllocator, allocated};
+use tidelog_io::testing::{CountingAllocator, allocated};
 use tidelog_wal::Options;
 
 #[global_allocator]

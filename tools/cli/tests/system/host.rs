@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use tidelog_io::conformance::{IO_URING_SETUP, forbid};
+use tidelog_io::testing::{IO_URING_SETUP, forbid};
 
 const EPERM: i32 = 1;
 /// The id of the user `nobody`, who owns no files.

@@ -93,6 +93,10 @@ struct End<'a> {
 }
 
 pub(crate) fn main() -> ExitCode {
+    if !tidelog::internal::Options::HAS_TEST_HOOKS {
+        eprintln!("error: this build cannot inject all faults: build it with `--features testing`");
+        return ExitCode::FAILURE;
+    }
     match run(Args::parse()) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,

@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use tidelog::NodeId;
-use tidelog_io::FileCall;
+use tidelog_io::testing::FileCall;
 
 /// The files of one node at one moment: of each its present bytes, and those of its last sync.
 pub(crate) type Image = BTreeMap<PathBuf, (Vec<u8>, Vec<u8>)>;

@@ -149,7 +149,7 @@ pub fn simulate<S: Subject>(subject: S, seeds: impl IntoIterator<Item = u64>) ->
             *lock(&shared.spares) = None;
             verdict
         };
-        let watched = tidelog_io::watch_file_calls(run, |call| lock(&shared.files).see(call));
+        let watched = tidelog_io::testing::watch_file_calls(run, |call| lock(&shared.files).see(call));
         watched
             .map_err(|error| fail(format!("this host does not let system calls be watched: {error}")))?
             .map_err(fail)?;

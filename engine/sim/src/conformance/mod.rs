@@ -4,16 +4,16 @@
 //! guarantee of [`Io`]. The suite uses only the interface: it touches no file except by operations and reads no other
 //! clock. No check depends on real time, except for the deadlines of [`Wait::Until`].
 
-use crate::{
-    AlignedBuf, Completion, ConnId, FileId, Io, IoClass, IoError, IoErrorKind, IoTag, ListenerId, Op,
-    OpenMode, Output, Wait,
-};
 use bytes::Bytes;
 use core::time::Duration;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use tidelog_io::{
+    AlignedBuf, Completion, ConnId, FileId, Io, IoClass, IoError, IoErrorKind, IoTag, ListenerId, Op,
+    OpenMode, Output, Wait,
+};
 use tidelog_types::limits::PAGE_BYTES;
 
 /// The environment of one check. Each check gets a fresh one.
@@ -41,16 +41,9 @@ macro_rules! demand {
 
 type Check = (&'static str, fn(&mut Bench));
 
-mod counting;
 mod files;
-mod forbid;
-mod held_file;
 mod sockets;
 mod turns;
-
-pub use counting::{CountingAllocator, allocated, allocations};
-pub use forbid::{IO_URING_SETUP, forbid};
-pub use held_file::HeldFile;
 
 /// Runs every check, each on a [`Setup`] of its own. Checks of sockets and of the waker are left out where
 /// the setup says that there are none.
@@ -257,7 +250,7 @@ impl<'a> Bench<'a> {
     /// Receives once and returns the bytes.
     #[track_caller]
     fn receive(&mut self, conn: ConnId, bytes_max: usize) -> Vec<u8> {
-        let tag = self.submit(Op::Recv { conn, buffer: crate::RecvBuffer::new(bytes_max) });
+        let tag = self.submit(Op::Recv { conn, buffer: tidelog_io::RecvBuffer::new(bytes_max) });
         match self.wait_ok(tag) {
             Output::Received { buffer, bytes } => {
                 demand!(self, bytes <= bytes_max, "no more is received than there is room for");

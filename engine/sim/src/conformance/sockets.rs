@@ -1,9 +1,9 @@
 //! Checks of sockets: a back-end connects to itself.
 
 use super::{Bench, Check, pattern};
-use crate::{IoErrorKind, Op, Output, RecvBuffer, Wait};
 use bytes::Bytes;
 use core::time::Duration;
+use tidelog_io::{IoErrorKind, Op, Output, RecvBuffer, Wait};
 use tidelog_types::Address;
 use tidelog_types::limits::PAGE_BYTES;
 
@@ -186,7 +186,7 @@ fn quiet_send(b: &mut Bench) {
 }
 
 /// Waits for an operation whose completion must end the wait.
-fn wait_for_wake_up(b: &mut Bench, tag: crate::IoTag) -> Result<Output, crate::IoError> {
+fn wait_for_wake_up(b: &mut Bench, tag: tidelog_io::IoTag) -> Result<Output, tidelog_io::IoError> {
     let until = b.setup.io.clock().now.after(super::PATIENCE);
     let result = b.wait(tag);
     demand!(b, b.setup.io.clock().now < until, "the completion ends the wait");

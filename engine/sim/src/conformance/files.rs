@@ -1,8 +1,8 @@
 //! Checks of files and names.
 
 use super::{Bench, Check};
-use crate::{IoErrorKind, Op, OpenMode, Output};
 use bytes::Bytes;
+use tidelog_io::{IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
 
 pub(super) const CHECKS: &[Check] = &[

@@ -1,9 +1,9 @@
 //! Checks of time, tokens, randomness and wake-ups.
 
 use super::{Bench, Check};
-use crate::{IoTag, Op, Wait};
 use core::time::Duration;
 use std::collections::BTreeSet;
+use tidelog_io::{IoTag, Op, Wait};
 use tidelog_types::limits::PAGE_BYTES;
 
 pub(super) const CHECKS: &[Check] = &[
