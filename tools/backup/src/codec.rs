@@ -1,37 +1,24 @@
 //! Compression and encryption. A file is an LZ4 frame, inside a file of [age](https://age-encryption.org/v1) if the backup has
 //! recipients. So `age --decrypt | lz4 --decompress` gives its content.
 
+use crate::encryption;
 use crate::file::{BackupFile, Encoded};
 use bytes::Bytes;
 use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 use std::io::{self, Read, Write};
-use std::sync::Arc;
 
 /// A public key of age: `age1…`, or `age1pq1…`.
 #[derive(Clone)]
 pub struct Recipient {
     pub(crate) text: String,
-    key: Arc<dyn age::Recipient + Send + Sync>,
+    key: encryption::PublicKey,
 }
 
 impl std::str::FromStr for Recipient {
     type Err = &'static str;
 
-    #[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
     fn from_str(text: &str) -> Result<Recipient, Self::Err> {
-        let key: Arc<dyn age::Recipient + Send + Sync> = match (
-            text.parse::<age::x25519::Recipient>(),
-            text.parse::<age::pq::Recipient>(),
-        ) {
-            (Ok(key), _) => Arc::new(key),
-            (_, Ok(key)) => Arc::new(key),
-            _ => {
-                return Err(
-                    "this is no public key of age: `age-keygen -y FILE` prints one, which begins with age1",
-                );
-            }
-        };
-        Ok(Recipient { text: text.to_lowercase(), key })
+        Ok(Recipient { text: text.to_lowercase(), key: encryption::public_key(text)? })
     }
 }
 
@@ -48,17 +35,14 @@ pub(crate) fn encode(content: &[u8], recipients: &[Recipient]) -> io::Result<Enc
     compressor.write_all(content)?;
     let mut bytes = compressor.finish()?;
     if !recipients.is_empty() {
-        let encryptor = age::Encryptor::with_recipients(recipients.iter().map(|it| &*it.key as _));
-        let mut encryptor = encryptor.map_err(io::Error::other)?.wrap_output(Vec::new())?;
-        encryptor.write_all(&bytes)?;
-        bytes = encryptor.finish()?;
+        bytes = encryption::encrypt(&bytes, recipients.iter().map(|it| &it.key))?;
     }
     Ok(Encoded { bytes: bytes.into(), content_bytes: content.len(), is_encrypted: !recipients.is_empty() })
 }
 
 /// Secret keys of age.
 #[derive(Default)]
-pub struct Identities(Vec<Box<dyn age::Identity + Send + Sync>>);
+pub struct Identities(Vec<encryption::SecretKey>);
 
 /// The reason why a file with the right checksum has no content.
 pub(crate) enum Undecodable {
@@ -72,7 +56,7 @@ impl Identities {
     /// # Errors
     /// If a line is no key, or there is none.
     pub fn parse(file: &[u8]) -> io::Result<Identities> {
-        let keys = age::IdentityFile::from_buffer(file)?.into_identities().map_err(io::Error::other)?;
+        let keys = encryption::secret_keys(file)?;
         if keys.is_empty() { Err(io::Error::other("it has no secret key")) } else { Ok(Identities(keys)) }
     }
 
@@ -86,10 +70,8 @@ impl Identities {
         }
         let mut frame: Box<dyn Read> = Box::new(&bytes[..]);
         if file.is_encrypted() {
-            let keys = self.0.iter().map(|key| &**key as _);
-            frame = match age::Decryptor::new_buffered(&bytes[..]).and_then(|it| it.decrypt(keys)) {
-                Ok(decrypted) => Box::new(decrypted),
-                Err(age::DecryptError::NoMatchingKeys) => return Err(Undecodable::NoKey),
+            frame = match encryption::decrypt(&bytes, &self.0) {
+                Ok(decrypted) => decrypted.ok_or(Undecodable::NoKey)?,
                 Err(_) => return Err(Undecodable::Malformed),
             };
         }

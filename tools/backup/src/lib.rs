@@ -21,6 +21,8 @@ mod chain;
 mod codec;
 mod copy;
 mod create;
+#[cfg_attr(not(feature = "encryption"), path = "no_encryption.rs")]
+mod encryption;
 mod error;
 mod file;
 mod holds;

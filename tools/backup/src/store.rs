@@ -9,10 +9,8 @@ use crate::{Error, Result, pauses};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
-use object_store::aws::{AmazonS3Builder, Checksum};
 use object_store::local::LocalFileSystem;
-use object_store::prefix::PrefixStore;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::ErrorKind::{InvalidInput, NotFound, ReadOnlyFilesystem};
@@ -31,6 +29,32 @@ type Sleep = Box<dyn Fn(Duration) -> LocalBoxFuture<'static, ()>>;
 pub fn block_on<T>(call: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| Error::Refused(format!("the runtime cannot be started: {error}")))?.block_on(call)
+}
+
+type Opened = std::result::Result<Arc<dyn ObjectStore>, Box<dyn std::error::Error>>;
+
+/// Opens `BUCKET` or `BUCKET/PREFIX` with the `AWS_*` variables of the environment.
+#[cfg(feature = "s3")]
+fn open_bucket(url: &str) -> Opened {
+    use object_store::RetryConfig;
+    use object_store::aws::{AmazonS3Builder, Checksum};
+    // An error says that it is installed already.
+    #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds without further tools")]
+    drop(rustls::crypto::ring::default_provider().install_default());
+    let (bucket, prefix) = url.split_once('/').unwrap_or((url, ""));
+    // Object Lock needs the checksum. The library's retries would write one name twice.
+    let bucket = AmazonS3Builder::from_env()
+        .with_bucket_name(bucket)
+        .with_checksum_algorithm(Checksum::SHA256)
+        .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
+        .with_disable_bulk_delete(true)
+        .build()?;
+    Ok(Arc::new(object_store::prefix::PrefixStore::new(bucket, prefix)))
+}
+
+#[cfg(not(feature = "s3"))]
+fn open_bucket(_: &str) -> Opened {
+    Err(Error::Refused("this build does not support S3: build it with `--features s3`".into()).into())
 }
 
 /// A destination with backups.
@@ -72,23 +96,12 @@ impl Store {
                     ..Store::of(Arc::new(files), destination, tokio::time::sleep)
                 });
             };
-            // An error says that it is installed already.
-            #[allow(
-                deprecated,
-                reason = "ring has no post-quantum key exchange, but builds without further tools"
-            )]
-            drop(rustls::crypto::ring::default_provider().install_default());
-            let (bucket, prefix) = url.split_once('/').unwrap_or((url, ""));
-            // Object Lock needs the checksum. The library's retries would write one name twice.
-            let bucket = AmazonS3Builder::from_env()
-                .with_bucket_name(bucket)
-                .with_checksum_algorithm(Checksum::SHA256)
-                .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
-                .with_disable_bulk_delete(true)
-                .build()?;
-            Ok(Store::of(Arc::new(PrefixStore::new(bucket, prefix)), destination, tokio::time::sleep))
+            Ok(Store::of(open_bucket(url)?, destination, tokio::time::sleep))
         };
-        open().map_err(|error| Error::Store { destination: destination.into(), why: error.to_string() })
+        open().map_err(|error| match error.downcast() {
+            Ok(own) => *own,
+            Err(error) => Error::Store { destination: destination.into(), why: error.to_string() },
+        })
     }
 
     /// Uses any store that has conditional puts, and repeats no request by itself. `destination` names it in messages, and

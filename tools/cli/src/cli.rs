@@ -14,14 +14,28 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
     name = "tidelog",
     version,
     arg_required_else_help = true,
-    after_help = "Examples:\n  tidelog demo\n  tidelog dev\n\n\
-                  Results go to stdout, errors and logs to stderr. Set the environment variable TIDELOG_LOG=info to see \
-                  more of the log. `tidelog COMMAND --help` explains a command and shows examples.\n\n\
-                  Exit codes: 0 success, 1 failure, 2 wrong usage or configuration."
+    after_help = after_help()
 )]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+/// The end of the program's help. It names the optional features that this build does not have.
+fn after_help() -> String {
+    let features =
+        [("encryption", cfg!(feature = "encryption")), ("s3", cfg!(feature = "s3")), ("top", cfg!(feature = "top"))];
+    let missing = Vec::from_iter(features.iter().filter(|(_, is_built)| !is_built).map(|(name, _)| *name));
+    let mut help = String::from(
+        "Examples:\n  tidelog demo\n  tidelog dev\n\n\
+         Results go to stdout, errors and logs to stderr. Set the environment variable TIDELOG_LOG=info to see \
+         more of the log. `tidelog COMMAND --help` explains a command and shows examples.\n\n\
+         Exit codes: 0 success, 1 failure, 2 wrong usage or configuration.",
+    );
+    if !missing.is_empty() {
+        help += &format!("\n\nFeatures that this build lacks: {}. Build with `--features full` for all.", missing.join(", "));
+    }
+    help
 }
 
 impl Cli {

@@ -3,7 +3,7 @@
 use crate::rig::{
     Destination, SECOND, append, cluster, content, create, fails_with, no_machines, only, open,
 };
-use tidelog_backup::{BackupOptions, Error, Identities, RestoreOptions, Store, verify};
+use tidelog_backup::{BackupOptions, Error, RestoreOptions, Store, verify};
 use tidelog_client::{LogOptions, Offset, RequestError};
 
 #[test]
@@ -214,9 +214,11 @@ fn a_manifest_does_not_grow_with_the_backups_before_it() {
 }
 
 #[test]
+#[cfg(feature = "encryption")]
 #[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
 fn an_encrypted_backup_is_written_and_pruned_without_a_secret_and_shares_no_file_with_other_keys() {
     use age::secrecy::ExposeSecret;
+    use tidelog_backup::Identities;
     let (mut old, mut destination) = (cluster(1, 0, no_machines), Destination::new());
     let (log, secret) = (open(&mut old, "default"), "confidential");
     old.run(log.append(secret.repeat(1000))).unwrap();

@@ -1,8 +1,7 @@
 //! Restores up to a time.
 
 use crate::rig::*;
-use age::secrecy::ExposeSecret;
-use tidelog_backup::{BackupOptions, Identities, RestoreOptions};
+use tidelog_backup::{BackupOptions, RestoreOptions};
 use tidelog_client::reads::ReplicatedMs;
 use tidelog_client::{LogOptions, Offset};
 
@@ -124,7 +123,10 @@ fn the_records_on_both_sides_of_a_lost_file_can_be_rescued() {
 }
 
 #[test]
+#[cfg(feature = "encryption")]
 fn a_time_between_backups_for_different_keys_has_the_records_of_both() {
+    use age::secrecy::ExposeSecret;
+    use tidelog_backup::Identities;
     for trimmed in [3, 6] {
         let (mut old, mut destination) = (cluster(1, 0, no_machines), Destination::new());
         let (log, key) = (open(&mut old, "default"), age::pq::Identity::generate());

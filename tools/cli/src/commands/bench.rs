@@ -45,7 +45,19 @@ pub(crate) enum Command {
     Report(report::Args),
 }
 
+/// Warns before a measurement if this build would make it meaningless.
+pub(crate) fn warn_if_unoptimised() {
+    if tidelog_io::IS_DEV_BUILD {
+        crate::logging::say(
+            "WARNING: this build is only partly optimised, so the results do not show Tidelog's speed. Build with --release.",
+        );
+    }
+}
+
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
+    if matches!(command, Command::Workload(_) | Command::Suite(_)) {
+        warn_if_unoptimised();
+    }
     match command {
         Command::Workload(workload) => workload.run(),
         Command::Suite(args) => suite::run(&args),

@@ -130,6 +130,10 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         std::fs::create_dir_all(path)
             .map_err(|e| Failure::failed(format!("cannot create {}: {e}", path.display())))?;
     }
+    if tidelog_io::IS_DEV_BUILD {
+        talk.say("This build is only partly optimised, so it is several times slower than a release.");
+        talk.say("To measure speed, run `cargo run --release -- bench suite --dir .`\n");
+    }
     talk.say("the host");
     let preflight = Preflight::measure(&dir, &profiled).map_err(Failure::failed)?;
     preflight.lines().iter().for_each(|line| talk.say(format!("  {line}")));

@@ -1,19 +1,19 @@
 //! `tidelog top`: rates, latencies, lag and disks by node and shard, and the busiest logs.
 
 mod sample;
+#[cfg(feature = "top")]
 mod screen;
+mod tables;
 
 use super::ClusterArgs;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
 use crate::roll_call;
-use crossbeam_channel::Receiver;
-use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use sample::{Sample, Sampler};
-use screen::View;
 use std::io::IsTerminal;
 use std::time::Duration;
+use tables::View;
 use tidelog_runner::clock;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -22,9 +22,6 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 Keys: s shows or hides the shards, the arrows scroll, q ends. Without a terminal, or with --count, each sample is printed. \
 Latencies are upper bounds, at most half too high. `lag` is the entries that a node has not confirmed to its leaders.";
-
-/// The longest wait for a key before a new sample is drawn.
-const LOOK: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
@@ -54,6 +51,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let ask = move || roll_call::members(&client, &args.cluster.cluster, roll_call::QUICK);
     let (mut sampler, first) = (Sampler::default(), ask()?);
     roll_call::require_answer(&first)?;
+    #[cfg_attr(not(feature = "top"), expect(unused_variables))]
     let first = sampler.next(clock::now(), first);
     // A node that does not answer must not delay the keys.
     let (sender, samples) = crossbeam_channel::bounded(0);
@@ -61,7 +59,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         let mut ticks = crossbeam_channel::tick(args.interval).into_iter();
         ticks.try_for_each(|_| sender.send(ask().map(|lines| sampler.next(clock::now(), lines))).ok())
     });
-    let (view, output) = (View { shards: args.shards, first_row: 0 }, args.output.output);
+    let (view, output) = (View { shards: args.shards }, args.output.output);
     if output == Output::Json || args.count.is_some() || !std::io::stdout().is_terminal() {
         return allow_closed_stdout(print(
             samples.iter().take(args.count.map_or(usize::MAX, |count| count as usize)),
@@ -69,9 +67,11 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             output,
         ));
     }
-    let ended = watch(first, &samples, view);
-    drop(ratatui::try_restore());
-    ended
+    cfg_select! {
+        feature = "top" => screen::show(first, &samples, view),
+        _ => Err(Failure::failed("this build does not have the interactive screen")
+            .advise("build it with `--features top`, or print samples with --count")),
+    }
 }
 
 fn print(
@@ -88,34 +88,4 @@ fn print(
         out.flush()?;
     }
     Ok(Exit::Done)
-}
-
-fn watch(
-    mut sample: Sample,
-    samples: &Receiver<Result<Sample, Failure>>,
-    mut view: View,
-) -> Result<Exit, Failure> {
-    tidelog_io::signals::on_termination(|_| {
-        drop(ratatui::try_restore());
-        drop(ratatui::crossterm::execute!(std::io::stdout(), ratatui::crossterm::cursor::Show));
-        std::process::exit(0)
-    })
-    .map_err(Failure::failed)?;
-    let mut terminal = ratatui::try_init()?;
-    loop {
-        sample = samples.try_recv().unwrap_or(Ok(sample))?;
-        terminal.draw(|frame| view.draw(&sample, frame))?;
-        if event::poll(LOOK)?
-            && let Event::Key(key) = event::read()?
-        {
-            match key.code {
-                KeyCode::Char('q') | KeyCode::Esc => return Ok(Exit::Done),
-                KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return Ok(Exit::Done),
-                KeyCode::Char('s') => view.shards = !view.shards,
-                KeyCode::Down => view.first_row += 1,
-                KeyCode::Up => view.first_row = view.first_row.saturating_sub(1),
-                _ => {}
-            }
-        }
-    }
 }

@@ -85,6 +85,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         writers: args.writers.unwrap_or((256 * partitions).min(65_536)),
     };
     interrupted::clean_up_on_interrupt(args.dir.clone())?;
+    super::bench::warn_if_unoptimised();
     let tuned = tune(&base, options, &Bar::new())?;
     // The result is printed even if the file cannot be written, and the other way round.
     let written = tuned.profile().and_then(|text| write_whole(&args.out, text.as_bytes()));

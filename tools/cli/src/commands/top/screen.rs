@@ -1,8 +1,11 @@
-//! The tables of `top`, on a terminal of at least 80 × 24 or as plain lines.
+//! The interactive screen of `top`, for a terminal of at least 80 × 24.
 
-use super::sample::{Load, Sample};
-use crate::output::{Printer, about};
+use super::sample::Sample;
+use super::tables::{LOGS, NODES, View, logs};
+use crate::failure::{Exit, Failure};
+use crossbeam_channel::Receiver;
 use ratatui::Frame;
+use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use ratatui::layout::{
     Constraint::{Fill, Length},
     Layout,
@@ -10,41 +13,62 @@ use ratatui::layout::{
 use ratatui::style::Stylize;
 use ratatui::text::{Line, Text};
 use ratatui::widgets::{Row, Table};
+use std::time::Duration;
 
-/// The titles of the columns, and their widths.
-const NODES: [(&str, u16); 11] = [
-    ("node", 5),
-    ("leads", 5),
-    ("appends/s", 9),
-    ("p50", 6),
-    ("p99", 6),
-    ("disk/s", 6),
-    ("sync p99", 8),
-    ("busy", 4),
-    ("lag", 5),
-    ("WAL", 8),
-    ("free", 8),
-];
-const LOGS: [(&str, u16); 4] = [("log", 44), ("partitions", 11), ("records/s", 11), ("size", 11)];
+/// The longest wait for a key before a new sample is drawn.
+const LOOK: Duration = Duration::from_millis(100);
 const FINDINGS_SHOWN: usize = 3;
 /// The rows that the logs keep beside many nodes or shards.
 const LOG_ROWS_MIN: u16 = 5;
 
-/// The choices of the person who watches.
-#[derive(Clone, Copy)]
-pub(super) struct View {
-    pub(super) shards: bool,
-    pub(super) first_row: usize,
+/// Shows the samples until the user quits, and restores the terminal.
+pub(super) fn show(
+    first: Sample,
+    samples: &Receiver<Result<Sample, Failure>>,
+    view: View,
+) -> Result<Exit, Failure> {
+    let ended = watch(first, samples, Screen { view, first_row: 0 });
+    drop(ratatui::try_restore());
+    ended
 }
 
-impl View {
-    pub(super) fn print(self, sample: &Sample, out: &mut Printer) -> std::io::Result<()> {
-        out.line(format!("{} is {}", sample.cluster, sample.health.summary()))?;
-        out.table(&NODES.map(|(title, _)| title), self.nodes(sample))?;
-        out.table(&LOGS.map(|(title, _)| title), logs(sample))
+fn watch(
+    mut sample: Sample,
+    samples: &Receiver<Result<Sample, Failure>>,
+    mut screen: Screen,
+) -> Result<Exit, Failure> {
+    tidelog_io::signals::on_termination(|_| {
+        drop(ratatui::try_restore());
+        drop(ratatui::crossterm::execute!(std::io::stdout(), ratatui::crossterm::cursor::Show));
+        std::process::exit(0)
+    })
+    .map_err(Failure::failed)?;
+    let mut terminal = ratatui::try_init()?;
+    loop {
+        sample = samples.try_recv().unwrap_or(Ok(sample))?;
+        terminal.draw(|frame| screen.draw(&sample, frame))?;
+        if event::poll(LOOK)?
+            && let Event::Key(key) = event::read()?
+        {
+            match key.code {
+                KeyCode::Char('q') | KeyCode::Esc => return Ok(Exit::Done),
+                KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return Ok(Exit::Done),
+                KeyCode::Char('s') => screen.view.shards = !screen.view.shards,
+                KeyCode::Down => screen.first_row += 1,
+                KeyCode::Up => screen.first_row = screen.first_row.saturating_sub(1),
+                _ => {}
+            }
+        }
     }
+}
 
-    pub(super) fn draw(&mut self, sample: &Sample, frame: &mut Frame<'_>) {
+struct Screen {
+    view: View,
+    first_row: usize,
+}
+
+impl Screen {
+    fn draw(&mut self, sample: &Sample, frame: &mut Frame<'_>) {
         let summary = Line::from(sample.health.summary());
         let mut head = vec![
             Line::from(sample.cluster.to_string()).bold(),
@@ -58,7 +82,7 @@ impl View {
                 .take(FINDINGS_SHOWN)
                 .map(|finding| Line::from(finding.to_string()).yellow()),
         );
-        let (nodes, head_rows) = (self.nodes(sample), head.len() as u16);
+        let (nodes, head_rows) = (self.view.nodes(sample), head.len() as u16);
         // Three empty lines, two lines of titles and the keys.
         let room = frame.area().height.saturating_sub(head_rows + 6 + LOG_ROWS_MIN).max(1);
         let shown = nodes.len().min(room.into());
@@ -76,44 +100,6 @@ impl View {
         frame.render_widget(table(&LOGS, logs(sample)), bottom);
         frame.render_widget(keys.dim(), foot);
     }
-
-    fn nodes(self, sample: &Sample) -> Vec<Vec<String>> {
-        let mut rows = Vec::new();
-        for node in &sample.nodes {
-            let mut row = cells(node.node.to_string(), &node.load);
-            row.push(node.free_bytes.map_or("-".into(), about));
-            rows.push(if node.reachable { row } else { vec![node.node.to_string(), "down".into()] });
-            rows.extend(
-                node.shards
-                    .iter()
-                    .filter(|_| self.shards)
-                    .map(|(shard, load)| cells(format!(" /{shard}"), load)),
-            );
-        }
-        rows
-    }
-}
-
-fn cells(name: String, load: &Load) -> Vec<String> {
-    vec![
-        name,
-        short(load.leads as f64),
-        short(load.appends_per_s),
-        time(load.append_p50_us),
-        time(load.append_p99_us),
-        short(load.written_bytes_per_s) + "B",
-        time(load.write_p99_us),
-        format!("{:.0}%", load.busy_percent),
-        short(load.lag_entries as f64),
-        about(load.wal_bytes),
-    ]
-}
-
-fn logs(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
-    sample
-        .logs
-        .iter()
-        .map(|it| vec![it.log.clone(), it.partitions.to_string(), short(it.records_per_s), about(it.bytes)])
 }
 
 fn table(columns: &[(&str, u16)], rows: impl Iterator<Item = Vec<String>>) -> Table<'static> {
@@ -125,46 +111,20 @@ fn table(columns: &[(&str, u16)], rows: impl Iterator<Item = Vec<String>>) -> Ta
     Table::new(rows.map(row), columns.iter().map(|(_, width)| *width)).header(titles.reversed())
 }
 
-/// A number in at most five characters: `950`, `12.3k`, `456M`.
-fn short(number: f64) -> String {
-    match [(1e9, 'G'), (1e6, 'M'), (1e3, 'k')].into_iter().find(|(size, _)| number >= *size) {
-        Some((size, prefix)) => format!("{:.*}{prefix}", usize::from(number / size < 99.9), number / size),
-        None => format!("{number:.0}"),
-    }
-}
-
-fn time(us: Option<u64>) -> String {
-    match us {
-        None => "-".into(),
-        Some(u64::MAX) => ">8s".into(),
-        Some(us @ ..1000) => format!("{us}µs"),
-        Some(us) => format!("{:.*}ms", usize::from(us < 10_000), us as f64 / 1e3),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::super::sample::Sampler;
+    use super::super::tables::tests::busy_sample;
     use super::*;
-    use crate::health::tests::cluster;
     use ratatui::{Terminal, backend::TestBackend};
-    use std::time::Duration;
 
     #[test]
-    fn rates_and_latencies_are_those_between_two_samples_and_fit_80_columns() {
-        let (mut sampler, start, mut lines) =
-            (Sampler::default(), tidelog_runner::clock::now(), [cluster(), cluster()]);
-        lines.iter_mut().for_each(|lines| lines[0].status.reports[0].traffic.append_us.add(900_000, 50_000));
-        let [first, mut second] = lines;
-        let node = &mut second[0].status;
-        (node.reports[0].uptime_ms, node.partitions[0].end.0, node.disk_free_bytes) =
-            (2000, 600, Some(1023 << 29));
-        node.reports[0].traffic.append_us.add(700, 24_600);
-        sampler.next(start, first);
-        let sample = sampler.next(start.after(Duration::from_secs(2)), second);
+    fn screen_fits_80_columns_and_scrolls() {
+        let sample = busy_sample();
         let screen = |width, height| {
             let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
-            terminal.draw(|frame| View { shards: true, first_row: 99 }.draw(&sample, frame)).unwrap();
+            terminal
+                .draw(|frame| Screen { view: View { shards: true }, first_row: 99 }.draw(&sample, frame))
+                .unwrap();
             Vec::from_iter(terminal.backend().to_string().split_whitespace()).join(" ")
         };
         for part in ["1 0 12.3k 768µs 768µs 0B - 0% 0 0B 511.5GiB", "orders 1 300 0B", "rows 1 to 8 of 8"] {

@@ -1,0 +1,25 @@
+//! The interface of the module `encryption` in a build without that feature. It rejects every key, and names the feature.
+
+use std::io::{self, Read};
+
+const MISSING: &str = "this build does not support encrypted backups: build it with `--features encryption`";
+
+#[derive(Clone)]
+pub(crate) enum PublicKey {}
+pub(crate) enum SecretKey {}
+
+pub(crate) fn public_key(_: &str) -> Result<PublicKey, &'static str> {
+    Err(MISSING)
+}
+
+pub(crate) fn secret_keys(_: &[u8]) -> io::Result<Vec<SecretKey>> {
+    Err(io::Error::other(MISSING))
+}
+
+pub(crate) fn encrypt<'a>(_: &[u8], _: impl Iterator<Item = &'a PublicKey>) -> io::Result<Vec<u8>> {
+    Err(io::Error::other(MISSING))
+}
+
+pub(crate) fn decrypt<'a>(_: &'a [u8], _: &[SecretKey]) -> io::Result<Option<Box<dyn Read + 'a>>> {
+    Ok(None)
+}

@@ -1,0 +1,121 @@
+//! The rows of `top`, and their output as plain lines.
+
+use super::sample::{Load, Sample};
+use crate::output::{Printer, about};
+
+/// The titles of the columns, and their widths.
+pub(super) const NODES: [(&str, u16); 11] = [
+    ("node", 5),
+    ("leads", 5),
+    ("appends/s", 9),
+    ("p50", 6),
+    ("p99", 6),
+    ("disk/s", 6),
+    ("sync p99", 8),
+    ("busy", 4),
+    ("lag", 5),
+    ("WAL", 8),
+    ("free", 8),
+];
+pub(super) const LOGS: [(&str, u16); 4] = [("log", 44), ("partitions", 11), ("records/s", 11), ("size", 11)];
+
+/// The choices of the person who watches.
+#[derive(Clone, Copy)]
+pub(super) struct View {
+    pub(super) shards: bool,
+}
+
+impl View {
+    pub(super) fn print(self, sample: &Sample, out: &mut Printer) -> std::io::Result<()> {
+        out.line(format!("{} is {}", sample.cluster, sample.health.summary()))?;
+        out.table(&NODES.map(|(title, _)| title), self.nodes(sample))?;
+        out.table(&LOGS.map(|(title, _)| title), logs(sample))
+    }
+
+    pub(super) fn nodes(self, sample: &Sample) -> Vec<Vec<String>> {
+        let mut rows = Vec::new();
+        for node in &sample.nodes {
+            let mut row = cells(node.node.to_string(), &node.load);
+            row.push(node.free_bytes.map_or("-".into(), about));
+            rows.push(if node.reachable { row } else { vec![node.node.to_string(), "down".into()] });
+            rows.extend(
+                node.shards
+                    .iter()
+                    .filter(|_| self.shards)
+                    .map(|(shard, load)| cells(format!(" /{shard}"), load)),
+            );
+        }
+        rows
+    }
+}
+
+fn cells(name: String, load: &Load) -> Vec<String> {
+    vec![
+        name,
+        short(load.leads as f64),
+        short(load.appends_per_s),
+        time(load.append_p50_us),
+        time(load.append_p99_us),
+        short(load.written_bytes_per_s) + "B",
+        time(load.write_p99_us),
+        format!("{:.0}%", load.busy_percent),
+        short(load.lag_entries as f64),
+        about(load.wal_bytes),
+    ]
+}
+
+pub(super) fn logs(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
+    sample
+        .logs
+        .iter()
+        .map(|it| vec![it.log.clone(), it.partitions.to_string(), short(it.records_per_s), about(it.bytes)])
+}
+
+/// A number in at most five characters: `950`, `12.3k`, `456M`.
+fn short(number: f64) -> String {
+    match [(1e9, 'G'), (1e6, 'M'), (1e3, 'k')].into_iter().find(|(size, _)| number >= *size) {
+        Some((size, prefix)) => format!("{:.*}{prefix}", usize::from(number / size < 99.9), number / size),
+        None => format!("{number:.0}"),
+    }
+}
+
+fn time(us: Option<u64>) -> String {
+    match us {
+        None => "-".into(),
+        Some(u64::MAX) => ">8s".into(),
+        Some(us @ ..1000) => format!("{us}µs"),
+        Some(us) => format!("{:.*}ms", usize::from(us < 10_000), us as f64 / 1e3),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::super::sample::Sampler;
+    use super::*;
+    use crate::health::tests::cluster;
+    use std::time::Duration;
+
+    /// A sample of two seconds in which node 1 has served appends.
+    pub(in super::super) fn busy_sample() -> Sample {
+        let (mut sampler, start, mut lines) =
+            (Sampler::default(), tidelog_runner::clock::now(), [cluster(), cluster()]);
+        lines.iter_mut().for_each(|lines| lines[0].status.reports[0].traffic.append_us.add(900_000, 50_000));
+        let [first, mut second] = lines;
+        let node = &mut second[0].status;
+        (node.reports[0].uptime_ms, node.partitions[0].end.0, node.disk_free_bytes) =
+            (2000, 600, Some(1023 << 29));
+        node.reports[0].traffic.append_us.add(700, 24_600);
+        sampler.next(start, first);
+        sampler.next(start.after(Duration::from_secs(2)), second)
+    }
+
+    #[test]
+    fn rates_and_latencies_are_those_between_two_samples() {
+        let sample = busy_sample();
+        assert_eq!(
+            View { shards: true }.nodes(&sample)[0].join(" "),
+            "1 0 12.3k 768µs 768µs 0B - 0% 0 0B 511.5GiB"
+        );
+        assert!(logs(&sample).any(|row| row.join(" ") == "orders 1 300 0B"));
+    }
+}
