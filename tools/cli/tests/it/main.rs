@@ -8,9 +8,10 @@ mod architecture;
 mod cli;
 mod frozen;
 mod hosts;
-mod links;
+
 mod logs;
 mod monitoring;
+mod pages;
 mod replication;
 mod trust;
 mod wal;

@@ -1,6 +1,6 @@
 //! The second tier of the tests: nodes that are killed, damaged, copied and filled, on the real kernel.
 //!
-//! These tests need root and some minutes. `.ci/system` runs them; `cargo test` alone does not.
+//! These tests need root and some minutes. `cargo xtask system` runs them; `cargo test` alone does not.
 
 #[path = "../processes/mod.rs"]
 mod processes;

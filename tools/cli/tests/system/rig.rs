@@ -20,7 +20,7 @@ const SHUTDOWN: &str = r#"sysopen(my $at, $ARGV[0], 0) or die "open: $!"; my $ho
 
 /// The message of a test that cannot make its disk. Such a test fails; it is never skipped.
 pub(crate) const NEEDS_ROOT: &str =
-    "this test needs root, loop devices, e2fsprogs, xfsprogs and perl: run .ci/system as root";
+    "this test needs root, loop devices, e2fsprogs, xfsprogs and perl: run cargo xtask system as root";
 
 /// The type of the file system that holds the nodes' data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

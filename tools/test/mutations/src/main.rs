@@ -22,7 +22,7 @@ use trial::{SeedSearch, TrialVerdict, Trials};
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const USAGE: &str = "\
-usage: cargo run -p tidelog-mutations -- [OPTIONS] [NAME...]
+usage: cargo xtask bugs [OPTIONS] [NAME...]
 
 Runs the seeded bugs whose names contain one of the NAMEs, or all of them.
 The exit code is 1 if a bug is not caught, and 2 if the tool cannot do its work.

@@ -1,9 +1,8 @@
-//! The references of the documentation: every relative link in a Markdown file of the repository, and every
-//! `#anchor`, leads somewhere, `docs/SUMMARY.md` lists every page of `docs/`, and the messages that
-//! `docs/operations.md` explains are those of the program.
+//! The documentation agrees with the source: `docs/SUMMARY.md` lists every page of `docs/`, excerpts equal their files, and
+//! the messages that `docs/operations.md` explains are those of the program. `cargo xtask lint` checks the links.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Component, Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the repository").to_path_buf()
@@ -30,110 +29,14 @@ fn pages() -> BTreeMap<PathBuf, String> {
     pages
 }
 
-/// The lines of a page without its code blocks, each with its number.
-fn prose(page: &str) -> impl Iterator<Item = (usize, &str)> {
-    let mut in_code = false;
-    page.lines().enumerate().filter_map(move |(number, line)| {
-        let fence = line.trim_start().starts_with("```");
-        in_code ^= fence;
-        (!fence && !in_code).then_some((number + 1, line))
-    })
-}
-
-/// A line without its `code`.
-fn without_code(line: &str) -> String {
-    line.split('`').step_by(2).collect::<Vec<_>>().join("``")
-}
-
-/// The targets of a line's links: `[text](target)`.
-fn targets(line: &str) -> Vec<String> {
-    let line = without_code(line);
-    let after = line.split("](").skip(1);
-    after.filter_map(|rest| rest.split_once(')').map(|(target, _)| target.to_owned())).collect()
-}
-
-/// The anchors of a page's headings, as GitHub and mdBook make them.
-fn anchors(page: &str) -> BTreeSet<String> {
-    let mut seen = BTreeMap::new();
-    let headings = prose(page).filter(|(_, line)| line.starts_with('#'));
-    let slugs = headings.map(|(_, line)| {
-        let text = line.trim_start_matches('#').trim().to_lowercase();
-        let kept = text.chars().filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-        kept.map(|c| if c == ' ' { '-' } else { c }).collect::<String>()
-    });
-    slugs
-        .map(|slug| {
-            let before: &mut usize = seen.entry(slug.clone()).or_default();
-            *before += 1;
-            if *before == 1 { slug } else { format!("{slug}-{}", *before - 1) }
-        })
-        .collect()
-}
-
-/// Returns a path without `.` and `..`, or `None` if it leads out of the repository.
-fn plain(path: &Path) -> Option<PathBuf> {
-    let mut plain = PathBuf::new();
-    for part in path.components() {
-        match part {
-            Component::Normal(name) => plain.push(name),
-            Component::CurDir => {}
-            Component::ParentDir => {
-                if !plain.pop() {
-                    return None;
-                }
-            }
-            Component::Prefix(_) | Component::RootDir => return None,
-        }
-    }
-    Some(plain)
-}
-
-/// Returns why a link is broken, or `None` if it is good or leads to another site.
-fn fault(from: &Path, target: &str, pages: &BTreeMap<PathBuf, String>) -> Option<String> {
-    if target.contains("://") || target.starts_with("mailto:") {
-        return None;
-    }
-    let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
-    let path = if file.is_empty() { from.to_path_buf() } else { from.parent()?.join(file) };
-    let Some(path) = plain(&path).filter(|path| root().join(path).exists()) else {
-        return Some("there is no such file".to_owned());
-    };
-    if anchor.is_empty() {
-        return None;
-    }
-    let page = pages.get(&path)?;
-    (!anchors(page).contains(anchor)).then(|| format!("{} has no heading #{anchor}", path.display()))
-}
-
-#[test]
-fn every_link_leads_somewhere() {
-    let pages = pages();
-    assert!(pages.len() > 10, "the pages are found: {}", pages.len());
-    let mut faults = Vec::new();
-    for (path, page) in &pages {
-        for (number, line) in prose(page) {
-            for target in targets(line) {
-                if let Some(fault) = fault(path, &target, &pages) {
-                    faults.push(format!("{}:{number}: {target}: {fault}", path.display()));
-                }
-            }
-        }
-    }
-    assert!(faults.is_empty(), "links that lead nowhere:\n{}", faults.join("\n"));
-}
-
 #[test]
 fn the_summary_lists_every_page() {
     let pages = pages();
     let summary = pages.get(Path::new("docs/SUMMARY.md")).expect("docs/SUMMARY.md");
-    let listed: BTreeSet<PathBuf> = prose(summary)
-        .flat_map(|(_, line)| targets(line))
-        .filter_map(|target| plain(&Path::new("docs").join(target)))
-        .collect();
-    let missing: Vec<_> = pages
-        .keys()
-        .filter(|path| path.starts_with("docs") && !path.ends_with("SUMMARY.md") && !listed.contains(*path))
-        .collect();
+    let in_docs = Vec::from_iter(pages.keys().filter_map(|path| path.strip_prefix("docs").ok()?.to_str()));
+    assert!(in_docs.len() > 10, "the pages are found: {in_docs:?}");
+    let is_missing = |page: &&str| *page != "SUMMARY.md" && !summary.contains(&format!("]({page})"));
+    let missing = Vec::from_iter(in_docs.into_iter().filter(is_missing));
     assert!(missing.is_empty(), "pages that docs/SUMMARY.md does not list: {missing:?}");
 }
 
@@ -145,8 +48,9 @@ fn the_ways_to_embed_quote_their_sources() {
     assert_eq!(sections.len(), page.matches("](#").count(), "each way of the table has a section");
     for section in sections {
         let (text, code) = section.split_once("```rust\n").expect("an example");
-        let file = text.lines().flat_map(targets).last().expect("a link to the source");
-        let source = std::fs::read_to_string(root().join("docs").join(&file)).expect("the source");
+        let (_, link) = text.rsplit_once("](").expect("a link to the source");
+        let file = link.split(')').next().unwrap_or_default();
+        let source = std::fs::read_to_string(root().join("docs").join(file)).expect("the source");
         let mut lines = source.lines();
         for quoted in code.lines().map(str::trim).take_while(|line| *line != "```") {
             assert!(quoted == "// …" || lines.any(|line| line.ends_with(quoted)), "{file} lacks `{quoted}`");
