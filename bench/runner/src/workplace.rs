@@ -6,13 +6,16 @@ use std::path::{Path, PathBuf};
 
 /// A directory that is removed with everything in it.
 #[derive(Debug)]
-pub(crate) struct WorkDir {
+pub struct WorkDir {
     path: PathBuf,
 }
 
 impl WorkDir {
     /// Creates the directory below `dir`, if its file system has `needed_bytes` free.
-    pub(crate) fn new(dir: &Path, needed_bytes: u64) -> Result<WorkDir, BenchError> {
+    ///
+    /// # Errors
+    /// If there is too little space, or the directory cannot be created.
+    pub fn new(dir: &Path, needed_bytes: u64) -> Result<WorkDir, BenchError> {
         let failed =
             |source| BenchError::File { what: "cannot create a directory in", path: dir.into(), source };
         let workplace = WorkDir { path: WorkDir::path_below(dir) };
@@ -28,11 +31,12 @@ impl WorkDir {
     }
 
     /// Returns the path that this process uses below `dir`.
-    pub(crate) fn path_below(dir: &Path) -> PathBuf {
+    pub fn path_below(dir: &Path) -> PathBuf {
         dir.join(format!("bench-{}.data", std::process::id()))
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    /// Returns the path of the directory.
+    pub fn path(&self) -> &Path {
         &self.path
     }
 }

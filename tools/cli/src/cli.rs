@@ -23,8 +23,11 @@ pub(crate) struct Cli {
 
 /// The end of the program's help. It names the optional features that this build does not have.
 fn after_help() -> String {
-    let features =
-        [("encryption", cfg!(feature = "encryption")), ("s3", cfg!(feature = "s3")), ("top", cfg!(feature = "top"))];
+    let features = [
+        ("encryption", cfg!(feature = "encryption")),
+        ("s3", cfg!(feature = "s3")),
+        ("top", cfg!(feature = "top")),
+    ];
     let missing = Vec::from_iter(features.iter().filter(|(_, is_built)| !is_built).map(|(name, _)| *name));
     let mut help = String::from(
         "Examples:\n  tidelog demo\n  tidelog dev\n\n\
@@ -33,7 +36,10 @@ fn after_help() -> String {
          Exit codes: 0 success, 1 failure, 2 wrong usage or configuration.",
     );
     if !missing.is_empty() {
-        help += &format!("\n\nFeatures that this build lacks: {}. Build with `--features full` for all.", missing.join(", "));
+        help += &format!(
+            "\n\nFeatures that this build lacks: {}. Build with `--features full` for all.",
+            missing.join(", ")
+        );
     }
     help
 }
@@ -297,7 +303,7 @@ mod tests {
         );
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let mut paths = Vec::from(
-            ["README.md", "docs", "engine", "net", "bench/runner/src", "tools/cli/src"]
+            ["README.md", "docs", "engine", "net", "bench/runner/src", "bench/devbench/src", "tools/cli/src"]
                 .map(|path| root.join(path)),
         );
         let mut wrong = Vec::new();

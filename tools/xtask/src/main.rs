@@ -31,17 +31,31 @@ const fn cargo(usage: &'static str, help: &'static str, arguments: &'static str)
 
 const TASKS: &[Task] = &[
     script("ci", "Run everything that must pass before a merge (needs root)"),
-    script("long [MINUTES [STEP...]]", "Run the long searches, chaos tests and packaging checks (needs root)"),
-    script("sim [FILTER...]", "Run the randomised searches and the model checker that `cargo test` leaves out"),
+    script(
+        "long [MINUTES [STEP...]]",
+        "Run the long searches, chaos tests and packaging checks (needs root)",
+    ),
+    script(
+        "sim [FILTER...]",
+        "Run the randomised searches and the model checker that `cargo test` leaves out",
+    ),
     script("seeds [OPTIONS]", "Run the cluster simulator, for example with --seed 7 --log"),
     script("features", "Test the optional features: S3, encrypted backups and the screen of `top`"),
     script("system [FILTER...]", "Run the tests with real processes and disks (needs root)"),
     script("lint [--quick]", "Check formatting, clippy, links, dependencies and rustdoc"),
-    cargo("bugs [NAME...]", "Check that the tests catch the seeded bugs", "run --locked --package tidelog-mutations --"),
+    cargo(
+        "bugs [NAME...]",
+        "Check that the tests catch the seeded bugs",
+        "run --locked --package tidelog-mutations --",
+    ),
     cargo(
         "cost [--write]",
         "Count the instructions and system calls for each record, and compare them with the committed figures",
         "run --locked --release --package tidelog-cost --",
+    ),
+    script(
+        "devbench NAME [OPTIONS]",
+        "Run the development benchmark `storage` or `isolation` in a release build",
     ),
     script("pages", "Write the generated pages of the documentation"),
     script("crates", "Build every public crate from its package alone"),
@@ -68,7 +82,10 @@ impl Task {
 
 fn help() -> String {
     let tasks = TASKS.iter().map(|task| format!("  {:<26}{}\n", task.usage, task.help));
-    format!("Usage: cargo xtask TASK [ARGUMENTS]\n\n{}\nExample: cargo xtask seeds --seeds 0..20", String::from_iter(tasks))
+    format!(
+        "Usage: cargo xtask TASK [ARGUMENTS]\n\n{}\nExample: cargo xtask seeds --seeds 0..20",
+        String::from_iter(tasks)
+    )
 }
 
 fn main() -> ExitCode {
@@ -84,8 +101,10 @@ fn main() -> ExitCode {
     };
     let mut command = task.command();
     // Cargo describes this package in these variables. A build script that reads one would otherwise run again.
-    let is_about_this_package = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_about_this_package)) {
+    let is_about_this_package =
+        |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_about_this_package))
+    {
         command.env_remove(name);
     }
     eprintln!("error: cannot start the task {}: {}", task.name(), command.args(arguments).exec());
@@ -100,7 +119,8 @@ mod tests {
     #[test]
     fn every_task_starts_an_executable_file() {
         for task in TASKS {
-            let mode = Path::new(task.command().get_program()).metadata().map(|file| file.permissions().mode());
+            let mode =
+                Path::new(task.command().get_program()).metadata().map(|file| file.permissions().mode());
             assert!(mode.is_ok_and(|mode| mode & 0o111 != 0), "{}", task.name());
         }
     }

@@ -1,12 +1,10 @@
 //! `tidelog bench`: measurements.
 
 mod compare;
-mod isolation;
 mod merge;
 pub(crate) mod node;
 mod place;
 mod report;
-mod storage;
 mod suite;
 mod workload;
 
@@ -28,12 +26,6 @@ pub(crate) enum Command {
     /// Run all workloads on this host, and write a result file and an HTML page
     #[command(after_help = suite::EXAMPLES)]
     Suite(Box<suite::Args>),
-    /// Count the bytes read and written, the memory and the start of a WAL that keeps much data
-    #[command(after_help = storage::EXAMPLES)]
-    Storage(storage::Args),
-    /// Measure the latency of a modest client beside the floods of a hostile one
-    #[command(after_help = isolation::EXAMPLES)]
-    Isolation(isolation::Args),
     /// Compare two result files, or let two configurations or programs take turns
     #[command(after_help = compare::EXAMPLES)]
     Compare(compare::Args),
@@ -43,6 +35,25 @@ pub(crate) enum Command {
     /// Draw result files as one HTML page with plots
     #[command(after_help = report::EXAMPLES)]
     Report(report::Args),
+    #[command(hide = true)]
+    Storage(Moved),
+    #[command(hide = true)]
+    Isolation(Moved),
+}
+
+/// This benchmark has moved to `cargo xtask devbench` in Tidelog's source tree
+#[derive(clap::Args, Debug)]
+#[command(disable_help_flag = true)]
+pub(crate) struct Moved {
+    #[arg(hide = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    _arguments: Vec<std::ffi::OsString>,
+}
+
+fn moved(name: &str) -> Failure {
+    Failure::usage(format!(
+        "the {name} benchmark has moved out of this program, because it only serves development"
+    ))
+    .advise(format!("run `cargo xtask devbench {name} …` with the same flags in Tidelog's source tree"))
 }
 
 /// Warns before a measurement if this build would make it meaningless.
@@ -61,11 +72,11 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Workload(workload) => workload.run(),
         Command::Suite(args) => suite::run(&args),
-        Command::Storage(args) => storage::run(args),
-        Command::Isolation(args) => isolation::run(&args),
         Command::Compare(args) => compare::run(args),
         Command::Merge(args) => merge::run(&args),
         Command::Report(args) => report::run(args),
+        Command::Storage(_) => Err(moved("storage")),
+        Command::Isolation(_) => Err(moved("isolation")),
     }
 }
 

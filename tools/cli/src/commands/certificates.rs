@@ -1,4 +1,4 @@
-//! The certificates of `demo --tls` and `bench isolation`. They lie beside the nodes' configurations.
+//! The certificates of `demo --tls`. They lie beside the nodes' configurations.
 
 use crate::commands::pki::{CLUSTER, YEAR, from_now};
 use crate::failure::Failure;
@@ -15,7 +15,7 @@ pub(super) fn create(cluster: &LocalCluster) -> Result<Files, Failure> {
 }
 
 /// Issues a certificate.
-pub(super) fn files(cluster: &LocalCluster, principal: &Principal) -> Result<Files, Failure> {
+fn files(cluster: &LocalCluster, principal: &Principal) -> Result<Files, Failure> {
     Authority::open(&dir(cluster))
         .and_then(|it| it.issue(principal, &[], from_now(YEAR)))
         .map_err(Failure::failed)

@@ -237,3 +237,15 @@ fn help_lists_the_commands() {
     let (code, stdout, _) = tidelog(&["--version"]);
     assert_eq!((code, stdout), (0, format!("tidelog {}\n", env!("CARGO_PKG_VERSION"))));
 }
+
+#[test]
+fn the_development_benchmarks_say_where_they_have_moved() {
+    let help = crate::command::tidelog(&["bench", "--help"]).succeeded().stdout;
+    for name in ["storage", "isolation"] {
+        assert!(!help.contains(name), "{help}");
+        for arguments in [&[][..], &["--help"], &["--dir", ".", "-o", "json", "anything"]] {
+            let output = crate::command::tidelog(&[&["bench", name], arguments].concat());
+            output.refused(2, &[&format!("cargo xtask devbench {name}"), "source tree"]);
+        }
+    }
+}

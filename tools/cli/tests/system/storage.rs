@@ -1,8 +1,7 @@
-//! Keeping data on real disks: full ones that the WAL frees by itself, and the counted costs of a small WAL.
+//! The WAL frees space on real, full disks by itself.
 
 use crate::clock::wait_for;
 use crate::cluster::Shape;
-use crate::command::tidelog_with;
 use crate::full::log_bytes;
 use crate::kernel::with_data_on;
 use crate::rig::{FileSystem, NEEDS_ROOT, Rig};
@@ -104,34 +103,4 @@ fn twenty_rounds_on_ext4() {
 #[test]
 fn twenty_rounds_on_xfs() {
     filled_and_freed(FileSystem::Xfs, 20);
-}
-
-/// The figures that do not depend on the size of the WAL.
-#[test]
-fn the_counted_costs_of_a_small_wal_meet_their_goals() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let dir = dir.path().to_str().expect("text");
-    let shapes = "trimmed,batches,quiet";
-    let args = [
-        "bench",
-        "storage",
-        "--dir",
-        dir,
-        "--shape",
-        shapes,
-        "--budgets",
-        "3",
-        "--partitions",
-        "100",
-        "-o",
-        "json",
-    ];
-    let counts = tidelog_with(&args, Vec::new()).succeeded().json();
-    assert_eq!(counts.len(), 3);
-    for count in counts {
-        assert!(
-            count["value"].as_f64() > Some(0.0) && count["value"].as_f64() <= count["goal"].as_f64(),
-            "{count}"
-        );
-    }
 }

@@ -1,8 +1,8 @@
 //! A WAL on a real disk, and the turns that a shard would give it.
 
-use crate::error::BenchError;
 use core::time::Duration;
 use tidelog_io::{BackEnd, Io, IoOptions, Wait, open_back_end};
+use tidelog_runner::BenchError;
 use tidelog_types::{
     EntryMeta, Generation, Index, NodeId, Offset, PartitionId, Position, RecordHeader, RecordKind,
     ReplicatedMs, Ticket,

@@ -1,7 +1,7 @@
-//! The floods of `tidelog bench isolation`.
+//! The floods of the isolation benchmark.
 
 use super::{NODES, Tenant};
-use crate::failure::Failure;
+use crate::Failure;
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -121,15 +121,14 @@ impl Flood {
     /// Floods until `stop` is set, and returns the number of answers until then.
     pub(super) fn run(self, tenant: &Tenant, stop: &AtomicBool) -> Result<u64, Failure> {
         if self == Flood::Handshakes {
-            return self.storm(tenant, stop).map_err(Failure::failed);
+            return Ok(self.storm(tenant, stop)?);
         }
-        let client = Client::connect(tenant.options.clone().connections_per_node(CONNECTIONS))
-            .map_err(Failure::failed)?;
+        let client = Client::connect(tenant.options.clone().connections_per_node(CONNECTIONS))?;
         let (mut queue, record, mut done) = (client.raw_queue(), self.record(), Vec::new());
         let (mut sent, mut answered) = (0, 0);
         while !stop.load(Ordering::Relaxed) {
             while queue.in_flight() < self.in_flight() {
-                queue.request(sent, self.request(tenant, sent, &record)).map_err(Failure::failed)?;
+                queue.request(sent, self.request(tenant, sent, &record))?;
                 sent += 1;
             }
             queue.wait(Some(Duration::from_millis(50)), &mut done);
@@ -137,7 +136,7 @@ impl Flood {
                 match outcome {
                     // A flood that is refused would measure nothing.
                     Err(error) if !matches!(self, Flood::Denied | Flood::Sessions) => {
-                        return Err(Failure::failed(format!("the flood {self:?} has failed: {error}")));
+                        return Err(format!("the flood {self:?} has failed: {error}").into());
                     }
                     _ => answered += 1,
                 }

@@ -1,34 +1,31 @@
-//! `tidelog bench isolation`: the latency of a modest client beside each flood of a hostile one.
+//! The latency of a modest client beside each flood of a hostile one.
 //!
 //! Two equal clusters run on this host, each with a modest client, and one gets the flood. For the other cluster, the flood and
 //! its nodes are unrelated processes that are exactly as busy. So the ratio of the two leaves out the host's own contention.
 
 mod floods;
 
-use crate::commands::certificates;
-use crate::failure::{Exit, Failure};
-use crate::interrupted::clean_up_guard;
-use crate::output::{Output, OutputArgs, Printer};
-use crate::own_nodes::{free_addresses, shape};
-use crate::progress::Bar;
+use crate::Failure;
+use crate::output::OutputArgs;
 use clap::ValueEnum;
 use floods::Flood;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tidelog::{Log, LogOptions};
-use tidelog_launcher::{LocalCluster, Shape};
+use tidelog_launcher::{LocalCluster, Shape, free_address};
 use tidelog_metadata::{AccountChange, Grant, Right};
 use tidelog_net::reads::Target;
 use tidelog_net::{Client, ClientOptions};
 use tidelog_runner::latency::Latencies;
-use tidelog_runner::{Progress, clock};
-use tidelog_tls::Credentials;
+use tidelog_runner::{WorkDir, clock};
+use tidelog_tls::{Authority, Credentials, Files};
 use tidelog_types::{NodeId, PartitionId, Principal};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog bench isolation --dir .
-  tidelog bench isolation --dir . --flood reads,handshakes --rounds 5
+  cargo xtask devbench isolation --dir .
+  cargo xtask devbench isolation --dir . --flood reads,handshakes --rounds 5
 
 The run starts two clusters of three nodes with TLS and without quotas. A client appends 500 records a second to each, and \
 another client floods one of them. The ratio of the two p99 shows what the flood costs beyond the load on the host.";
@@ -37,6 +34,8 @@ const NODES: u64 = 3;
 const APPEND_EVERY: Duration = Duration::from_millis(2);
 const WARM_UP: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Certificates are valid for this long before and after they are issued.
+const VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -52,6 +51,9 @@ pub(crate) struct Args {
     /// Rounds of each flood. The result is the round with the median ratio
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=1000))]
     rounds: u64,
+    /// The program that runs the nodes. Default: the tidelog in the directory of this executable
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -83,33 +85,59 @@ struct Arena {
     nodes: LocalCluster,
 }
 
+/// Makes a node create its data directory, and stop when this process ends for any reason.
+fn adjust_node_command(command: &mut Command) {
+    command.arg("--until-stdin-closes").stdin(Stdio::piped());
+    // The environment may have the settings of another node, such as its data directory.
+    for variable in tidelog::config::Environment::of_process().names() {
+        command.env_remove(variable);
+    }
+    command.env("TIDELOG_NODE_CREATE", "true");
+}
+
 impl Arena {
-    fn start(dir: &Path) -> Result<Arena, Failure> {
-        let addresses = free_addresses(NODES, 1).map_err(Failure::failed)?;
-        let mut shape = shape("isolation", addresses.clone(), 1, NODES).map_err(Failure::failed)?;
-        // A transfer would count as an election.
-        shape.cluster_lines += "[replication]\nbalance_after = \"0s\"\n";
-        let shape = Shape { profiles: vec!["laptop".into()], ..shape };
-        let mut nodes = LocalCluster::prepare(dir, shape).map_err(Failure::failed)?;
-        let connect = |files| {
-            let options = ClientOptions::new(addresses.clone())
-                .timeout(TIMEOUT)
-                .tls(Credentials::load(files).map_err(Failure::failed)?);
-            Ok::<_, Failure>((Client::connect(options.clone()).map_err(Failure::failed)?, options))
+    fn start(program: &Path, dir: &Path) -> Result<Arena, Failure> {
+        let addresses = Vec::from_iter((0..NODES).map(|_| free_address()));
+        let shape = Shape {
+            program: program.into(),
+            adjust: adjust_node_command,
+            name: "isolation".into(),
+            addresses: addresses.clone(),
+            profiles: vec!["laptop".into()],
+            node_lines: "shards = 1\n".into(),
+            // Leaders are not balanced, because a transfer would count as an election.
+            cluster_lines: format!(
+                "partitions = 1\nreplication = {NODES}\n[replication]\nbalance_after = \"0s\"\n"
+            ),
         };
-        let (admin, _) = connect(certificates::create(&nodes)?)?;
-        nodes.start_stopped().map_err(Failure::failed)?;
+        let mut nodes = LocalCluster::prepare(dir, shape)?;
+        let (authority, now) = (Authority::create(&dir.join("pki"), "tidelog")?, clock::wall());
+        let issue =
+            |principal| authority.issue(&principal, &[], now.saturating_sub(VALIDITY)..now + VALIDITY);
+        for node in nodes.nodes() {
+            let Files { ca, certificate, key } = issue(Principal::Node(NodeId(node)))?;
+            let paths = format!("ca = {ca:?}\ncertificate = {certificate:?}\nkey = {key:?}\n");
+            nodes.add_section(node, &format!("[security]\nmode = \"tls\"\n{paths}"))?;
+        }
+        let connect = |name: &str| {
+            let files = issue(Principal::Client(name.into()))?;
+            let options =
+                ClientOptions::new(addresses.clone()).timeout(TIMEOUT).tls(Credentials::load(files)?);
+            Ok::<_, Failure>((Client::connect(options.clone())?, options))
+        };
+        let (admin, _) = connect("admin")?;
+        nodes.start_stopped()?;
         let tenant = |name: &str| {
             use Right::*;
             let grants = [ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, WriteResources]
                 .map(|it| Grant::prefix(it, name));
             let grants = AccountChange::Grant([&grants[..], &[Grant::prefix(Observe, "")]].concat());
-            admin.consistent_core().change_account(name, grants).wait().map_err(Failure::failed)?;
+            admin.consistent_core().change_account(name, grants).wait()?;
             // Each node leads one partition, so the creation ends only when all have the grants.
             let shape = LogOptions::until_trimmed().retention_bytes(32 << 20).partitions(NODES as u32);
-            admin.cluster().create_log(name, shape).wait().map_err(Failure::failed)?;
-            let (client, options) = connect(certificates::files(&nodes, &Principal::Client(name.into()))?)?;
-            let log = client.cluster().open_log(name).wait().map_err(Failure::failed)?;
+            admin.cluster().create_log(name, shape).wait()?;
+            let (client, options) = connect(name)?;
+            let log = client.cluster().open_log(name).wait()?;
             Ok::<_, Failure>(Tenant { options, client, log })
         };
         Ok(Arena { modest: tenant("modest")?, hostile: tenant(floods::NAME)?, admin, nodes })
@@ -126,9 +154,7 @@ impl Arena {
         loop {
             let next = Some(due(sent)).filter(|at| *at < measured.after(time));
             if next.is_some_and(|at| at <= clock::now()) {
-                queue
-                    .append(&log.partition((sent % NODES) as u32), sent, vec![7; 1024])
-                    .map_err(Failure::failed)?;
+                queue.append(&log.partition((sent % NODES) as u32), sent, vec![7; 1024])?;
                 sent += 1;
                 continue;
             }
@@ -138,9 +164,7 @@ impl Arena {
                 (_, left) => queue.wait(left, &mut done),
             }
             for append in done.drain(..).filter(|append| due(append.tag) >= measured) {
-                append
-                    .outcome
-                    .map_err(|error| Failure::failed(format!("the modest client was not served: {error}")))?;
+                append.outcome.map_err(|error| format!("the modest client was not served: {error}"))?;
                 latencies.record(clock::now(), clock::now().nanos_since(due(append.tag)), 1);
             }
         }
@@ -148,7 +172,7 @@ impl Arena {
 
     /// A sum of generations, which each election raises.
     fn generations(&self) -> Result<u64, Failure> {
-        let status = self.admin.status(Target::Node(NodeId(1))).wait().map_err(Failure::failed)?;
+        let status = self.admin.status(Target::Node(NodeId(1))).wait()?;
         let counted =
             status.partitions.iter().filter(|it| it.partition == PartitionId::CORE || it.log == "modest");
         Ok(counted.map(|it| it.generation.get()).sum())
@@ -156,7 +180,7 @@ impl Arena {
 
     /// Floods this cluster for some rounds.
     fn measure(&self, unrelated: &Arena, flood: Flood, args: &Args) -> Result<FloodResult, Failure> {
-        flood.prepare(&self.hostile).map_err(Failure::failed)?;
+        flood.prepare(&self.hostile)?;
         let (time, stop, before) =
             (Duration::from_secs(args.seconds), AtomicBool::new(false), self.generations()?);
         let began = clock::now();
@@ -188,42 +212,32 @@ impl Arena {
 }
 
 fn measure_all(dir: &Path, args: &Args) -> Result<Vec<FloodResult>, Failure> {
-    let (floods, bar) =
-        (if args.flood.is_empty() { Flood::value_variants() } else { &args.flood }, Bar::new());
-    bar.stage("floods", floods.len() as u64);
-    let (mut flooded, unrelated) =
-        (Arena::start(&dir.join("flooded"))?, Arena::start(&dir.join("unrelated"))?);
-    let show = |result: &FloodResult| bar.step(&format!("{}: {:.2}", result.flood, result.ratio));
-    let results =
-        floods.iter().map(|flood| flooded.measure(&unrelated, *flood, args).inspect(show)).collect();
-    flooded.nodes.take_ended().map_or(results, |(_, error)| Err(Failure::failed(error)))
+    let program = match &args.program {
+        Some(program) => program.clone(),
+        None => std::env::current_exe()?.with_file_name("tidelog"),
+    };
+    let floods = if args.flood.is_empty() { Flood::value_variants() } else { &args.flood };
+    let mut flooded = Arena::start(&program, &dir.join("flooded"))?;
+    let unrelated = Arena::start(&program, &dir.join("unrelated"))?;
+    let measure = |(flood, number): (&Flood, usize)| {
+        let result = flooded.measure(&unrelated, *flood, args)?;
+        eprintln!("{number}/{} {}: {:.2}", floods.len(), result.flood, result.ratio);
+        Ok(result)
+    };
+    let results = floods.iter().zip(1..).map(measure).collect();
+    flooded.nodes.take_ended().map_or(results, |(_, error)| Err(error.into()))
 }
 
-pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
-    let _undo = clean_up_guard(args.dir.clone())?;
-    let dir = std::path::absolute(args.dir.join(format!("bench-{}.data", std::process::id())))
-        .map_err(Failure::failed)?;
-    let (results, removed) = (measure_all(&dir, args), crate::interrupted::remove(&dir));
-    let (results, mut out) = (results?, Printer::new());
-    let row = |it: FloodResult| {
+pub(crate) fn run(args: &Args) -> Result<(), Failure> {
+    crate::clean_up_on_interrupt(&args.dir)?;
+    let work_dir = WorkDir::new(&std::path::absolute(&args.dir)?, 0)?;
+    let results = measure_all(work_dir.path(), args)?;
+    let row = |it: &FloodResult| {
         let [own, unrelated, ratio] =
             [it.p99_us / 1e3, it.unrelated_p99_us / 1e3, it.ratio].map(|it| format!("{it:.2}"));
-        vec![
-            it.flood,
-            format!("{:.0}", it.answered_per_second),
-            own,
-            unrelated,
-            ratio,
-            it.elections.to_string(),
-        ]
+        let answers = format!("{:.0}", it.answered_per_second);
+        [it.flood.clone(), answers, own, unrelated, ratio, it.elections.to_string()]
     };
-    match args.output.output {
-        Output::Json => results.iter().try_for_each(|result| out.object(result))?,
-        Output::Text => out.table(
-            &["FLOOD", "ANSWERS/S", "P99 MS", "UNRELATED MS", "RATIO", "ELECTIONS"],
-            results.into_iter().map(row),
-        )?,
-    }
-    out.flush()?;
-    removed.map(|()| Exit::Done).map_err(Failure::failed)
+    let head = ["FLOOD", "ANSWERS/S", "P99 MS", "UNRELATED MS", "RATIO", "ELECTIONS"];
+    Ok(args.output.print(&results, head, row)?)
 }

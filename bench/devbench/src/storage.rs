@@ -6,12 +6,12 @@
 
 mod driver;
 
-use crate::error::BenchError;
-use crate::progress::Progress;
-use crate::workplace::WorkDir;
+use crate::Failure;
+use crate::output::OutputArgs;
 use driver::Driver;
 use serde::Serialize;
 use std::path::PathBuf;
+use tidelog_runner::{BenchError, WorkDir};
 use tidelog_types::{Incarnation, NodeId, ShardId};
 use tidelog_wal::{Options, Stats};
 
@@ -19,11 +19,52 @@ const KIB: f64 = 1024.0;
 const MIB: f64 = KIB * KIB;
 const TIB: f64 = MIB * MIB;
 /// The largest scale, at which a batch has its least size.
-pub const SCALE_MAX: u64 = 64;
+const SCALE_MAX: u64 = 64;
+
+pub(crate) const EXAMPLES: &str = "Examples:
+  cargo xtask devbench storage --dir .
+  cargo xtask devbench storage --dir . --shape kept --budgets 256
+  cargo xtask devbench storage --dir . --shape kept --scale 1 --budgets 3
+
+The run counts bytes and measures no time. At scale 64 a budget has 64 MiB, and 256 budgets have the files and the index of \
+1 TiB. Reads are counted only at scale 1, where a budget has 4 GiB.";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Write into a new directory below this one
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// Run only these loads. Default: all
+    #[arg(long, value_name = "A,B", value_delimiter = ',', value_parser = Shape::ALL.map(|(name, _)| name))]
+    shape: Vec<String>,
+    /// Divide segments, batches and wal.budget by this power of two
+    #[arg(long, value_name = "N", default_value_t = SCALE_MAX)]
+    scale: u64,
+    /// Number of partitions of the loads kept and trimmed
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=65_536))]
+    partitions: u64,
+    /// Bytes that the loads kept, trimmed and batches write, in budgets
+    #[arg(long, value_name = "N", default_value_t = 6, value_parser = clap::value_parser!(u64).range(3..=1 << 20))]
+    budgets: u64,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+pub(crate) fn run(Args { dir, shape, scale, partitions, budgets, output }: Args) -> Result<(), Failure> {
+    crate::clean_up_on_interrupt(&dir)?;
+    let (run, mut counts) = (StorageRun { dir, scale, partitions, budgets }, Vec::new());
+    for named in
+        Shape::ALL.into_iter().filter(|(name, _)| shape.is_empty() || shape.iter().any(|it| it == name))
+    {
+        counts.extend(run.count(named)?);
+    }
+    let row = |count: &Count| [count.name.into(), format!("{:.2}", count.value), count.goal.to_string()];
+    Ok(output.print(&counts, ["COUNT", "VALUE", "GOAL"], row)?)
+}
 
 /// A load whose cost is counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Shape {
+enum Shape {
     /// Many partitions take turns, and keep their records.
     Kept,
     /// The same, but the records are trimmed after a quarter of the budget.
@@ -40,7 +81,7 @@ pub enum Shape {
 
 impl Shape {
     /// All shapes, with their names.
-    pub const ALL: [(&str, Shape); 6] = [
+    const ALL: [(&str, Shape); 6] = [
         ("kept", Shape::Kept),
         ("trimmed", Shape::Trimmed),
         ("batches", Shape::Batches),
@@ -52,26 +93,26 @@ impl Shape {
 
 /// The settings of a count.
 #[derive(Clone, Debug)]
-pub struct StorageRun {
+struct StorageRun {
     /// The WALs are made below this directory, and removed afterwards.
-    pub dir: PathBuf,
+    dir: PathBuf,
     /// A power of two up to [`SCALE_MAX`].
-    pub scale: u64,
+    scale: u64,
     /// The partitions of the shapes `Kept` and `Trimmed`.
-    pub partitions: u64,
+    partitions: u64,
     /// The bytes that a shape writes, in budgets. The first third is not counted.
-    pub budgets: u64,
+    budgets: u64,
 }
 
 /// One counted figure.
 #[derive(Clone, Debug, Serialize)]
-pub struct Count {
+struct Count {
     /// A stable name, which ends with the unit.
-    pub name: &'static str,
+    name: &'static str,
     /// The figure.
-    pub value: f64,
+    value: f64,
     /// The design's figure, for 1,000 partitions.
-    pub goal: f64,
+    goal: f64,
 }
 
 /// The counters at one moment.
@@ -116,15 +157,8 @@ impl StorageRun {
         }
     }
 
-    /// Runs one shape.
-    ///
-    /// # Errors
-    /// If the settings are out of range, the directory has too little space, or an operation fails.
-    pub fn count(
-        &self,
-        (name, shape): (&str, Shape),
-        progress: &dyn Progress,
-    ) -> Result<Vec<Count>, BenchError> {
+    /// Runs one shape. Fails if the settings are out of range, or the directory has too little space.
+    fn count(&self, (name, shape): (&str, Shape)) -> Result<Vec<Count>, BenchError> {
         if !self.scale.is_power_of_two() || self.scale > SCALE_MAX || self.partitions == 0 || self.budgets < 3
         {
             let rule = format!(
@@ -137,14 +171,10 @@ impl StorageRun {
             Shape::Quiet => (4, 3),
             _ => (self.scale, self.budgets),
         };
-        StorageRun { scale, budgets, ..self.clone() }.count_as_set((name, shape), progress)
+        StorageRun { scale, budgets, ..self.clone() }.count_as_set((name, shape))
     }
 
-    fn count_as_set(
-        &self,
-        (name, shape): (&str, Shape),
-        progress: &dyn Progress,
-    ) -> Result<Vec<Count>, BenchError> {
+    fn count_as_set(&self, (name, shape): (&str, Shape)) -> Result<Vec<Count>, BenchError> {
         let budget = Self::options(PathBuf::new(), self.scale).log_bytes_target;
         let kept = match shape {
             Shape::Kept | Shape::Batches | Shape::LoneKept => self.budgets.saturating_add(2),
@@ -152,21 +182,18 @@ impl StorageRun {
         };
         let place = WorkDir::new(&self.dir, kept.saturating_mul(budget))?;
         let mut driver = Driver::open(Self::options(place.path().join("wal"), self.scale))?;
-        progress.stage(name, self.budgets);
+        eprintln!("{name}");
         let counts = match shape {
-            Shape::Kept => self.kept(&mut driver, progress)?,
+            Shape::Kept => self.kept(&mut driver)?,
             Shape::Trimmed => {
-                let (before, after) =
-                    self.fill(&mut driver, (self.partitions, self.payload()), true, progress)?;
+                let (before, after) = self.fill(&mut driver, (self.partitions, self.payload()), true)?;
                 vec![("trimmed_background_writes_per_byte", after.background(&before), 0.2)]
             }
             Shape::Batches => {
-                let (before, after) = self.fill(&mut driver, (32, 16 << 10), false, progress)?;
+                let (before, after) = self.fill(&mut driver, (32, 16 << 10), false)?;
                 vec![("batches_background_writes_per_byte", after.background(&before), 0.1)]
             }
-            Shape::LoneKept | Shape::LoneTrimmed => {
-                self.lone(&mut driver, shape == Shape::LoneTrimmed, progress)?
-            }
+            Shape::LoneKept | Shape::LoneTrimmed => self.lone(&mut driver, shape == Shape::LoneTrimmed)?,
             Shape::Quiet => quiet(&mut driver)?,
         };
         driver.close();
@@ -185,7 +212,6 @@ impl StorageRun {
         driver: &mut Driver,
         (partitions, payload): (u64, usize),
         trims: bool,
-        progress: &dyn Progress,
     ) -> Result<(Sample, Sample), BenchError> {
         let (budget, mut before) = (driver.budget(), None);
         let mut ends = std::collections::VecDeque::new();
@@ -204,7 +230,7 @@ impl StorageRun {
             }
             if stats.bytes / budget > told {
                 told += 1;
-                progress.step(&format!("{} passes", stats.passes));
+                eprintln!("  {told}/{} {} passes", self.budgets.max(told), stats.passes);
             }
             let is_between = std::mem::replace(&mut passes, stats.passes) != stats.passes
                 || stats.unsorted_bytes < budget / 2;
@@ -221,8 +247,8 @@ impl StorageRun {
         Ok((before.unwrap_or(after), after))
     }
 
-    fn kept(&self, driver: &mut Driver, progress: &dyn Progress) -> Result<Vec<Figure>, BenchError> {
-        let (before, after) = self.fill(driver, (self.partitions, self.payload()), false, progress)?;
+    fn kept(&self, driver: &mut Driver) -> Result<Vec<Figure>, BenchError> {
+        let (before, after) = self.fill(driver, (self.partitions, self.payload()), false)?;
         let mut counts = vec![("kept_background_writes_per_byte", after.background(&before), 1.2)];
         driver.settle()?;
         let (stats, index_bytes) = (driver.wal.stats(), driver.wal.index_bytes());
@@ -246,13 +272,8 @@ impl StorageRun {
         Ok(counts)
     }
 
-    fn lone(
-        &self,
-        driver: &mut Driver,
-        trims: bool,
-        progress: &dyn Progress,
-    ) -> Result<Vec<Figure>, BenchError> {
-        let (before, after) = self.fill(driver, (1, 1024), trims, progress)?;
+    fn lone(&self, driver: &mut Driver, trims: bool) -> Result<Vec<Figure>, BenchError> {
+        let (before, after) = self.fill(driver, (1, 1024), trims)?;
         let each = |counter: fn(&Stats) -> u64| {
             after.since(&before, counter) / (after.entries - before.entries) as f64 / KIB
         };

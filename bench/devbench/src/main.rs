@@ -1,0 +1,73 @@
+//! Benchmarks that only serve the development of Tidelog. Run them with `cargo xtask devbench`.
+//!
+//! Results go to stdout, and progress and errors go to stderr. `docs/benchmarks.md` has the measured figures.
+
+mod isolation;
+mod output;
+mod storage;
+
+use clap::Parser;
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+use tidelog_runner::{BenchError, WorkDir};
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// Benchmarks for the development of Tidelog
+#[derive(Parser, Debug)]
+#[command(bin_name = "cargo xtask devbench")]
+enum Benchmark {
+    /// Count the bytes read and written, the memory and the start of a WAL that keeps much data
+    #[command(after_help = storage::EXAMPLES)]
+    Storage(storage::Args),
+    /// Measure the latency of a modest client beside the floods of a hostile one
+    #[command(after_help = isolation::EXAMPLES)]
+    Isolation(isolation::Args),
+}
+
+fn main() -> ExitCode {
+    let result = match Benchmark::parse() {
+        Benchmark::Storage(args) => storage::run(args),
+        Benchmark::Isolation(args) => isolation::run(&args),
+    };
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::from(if matches!(error.downcast_ref(), Some(BenchError::Options(_))) { 2 } else { 1 })
+}
+
+/// On SIGINT, SIGTERM or SIGHUP, kills the nodes, removes the [`WorkDir`] below `dir` and exits with code 1.
+fn clean_up_on_interrupt(dir: &Path) -> Result<(), Failure> {
+    // The first attempt can fail because a killed node completes one more file operation.
+    const REMOVE: &str = r#"trap '' INT; rm -rf -- "$1" 2>/dev/null || { sleep 1; rm -rf -- "$1"; }; exit 1"#;
+    let work_dir = WorkDir::path_below(dir);
+    Ok(tidelog_io::signals::on_termination(move |_| {
+        // While this lock is held, the main thread cannot report the killed nodes as an error.
+        let mut stderr = std::io::stderr().lock();
+        let _ = writeln!(stderr, "error: interrupted before the end");
+        tidelog_launcher::kill_all();
+        // Replacing the process ends the benchmark's threads, which would otherwise create files during the removal.
+        let error = Command::new("/bin/sh").args(["-c", REMOVE, "sh"]).arg(&work_dir).exec();
+        let _ = writeln!(stderr, "error: cannot remove {}: {error}", work_dir.display());
+        std::process::exit(1);
+    })?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_examples_in_the_help_parse() {
+        for help in [storage::EXAMPLES, isolation::EXAMPLES] {
+            let examples =
+                Vec::from_iter(help.lines().filter_map(|line| line.strip_prefix("  cargo xtask ")));
+            assert!(!examples.is_empty(), "{help}");
+            for example in examples {
+                Benchmark::try_parse_from(example.split(' '))
+                    .unwrap_or_else(|error| panic!("{example}\n{error}"));
+            }
+        }
+    }
+}

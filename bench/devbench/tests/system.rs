@@ -1,0 +1,66 @@
+//! Runs the benchmarks on a real disk.
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+fn devbench(name: &str, dir: &Path, flags: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_devbench"));
+    command.args([name, "--dir"]).arg(dir).args(flags.split(' '));
+    command
+}
+
+fn file_count(dir: &Path) -> usize {
+    dir.read_dir().expect("a directory").count()
+}
+
+/// The figures that do not depend on the size of the WAL.
+#[test]
+fn the_counted_costs_of_a_small_wal_meet_their_goals() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let flags = "--shape trimmed,batches,quiet --budgets 3 --partitions 100 -o json";
+    let output = devbench("storage", dir.path(), flags).output().expect("the program starts");
+    assert!(output.status.success(), "{output:?}");
+    let stdout = String::from_utf8(output.stdout).expect("text");
+    let counts: Vec<serde_json::Value> =
+        stdout.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    assert_eq!(counts.len(), 3);
+    for count in counts {
+        assert!(
+            count["value"].as_f64() > Some(0.0) && count["value"].as_f64() <= count["goal"].as_f64(),
+            "{count}"
+        );
+    }
+    assert_eq!(file_count(dir.path()), 0);
+}
+
+#[test]
+fn an_interrupted_run_removes_its_files() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut child = devbench("storage", dir.path(), "--shape trimmed")
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the program starts");
+    let mut progress = BufReader::new(child.stderr.take().expect("a pipe")).lines();
+    // The name of the shape is printed after the WAL has been opened.
+    let first_line = progress.next().and_then(Result::ok);
+    let files_before = file_count(dir.path());
+    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT).expect("the signal is sent");
+    let code = child.wait().expect("the program ends").code();
+    assert_eq!((first_line.as_deref(), files_before), (Some("trimmed"), 1));
+    assert_eq!((code, file_count(dir.path())), (Some(1), 0));
+}
+
+/// This test needs the program `tidelog`, which Cargo builds with the system tests of the whole workspace.
+#[test]
+fn the_isolation_benchmark_measures_a_flood_and_removes_its_files() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let flags = "--flood status --rounds 1 --seconds 1 -o json";
+    let output = devbench("isolation", dir.path(), flags).output().expect("the program starts");
+    assert!(output.status.success(), "{output:?}");
+    let result: serde_json::Value = serde_json::from_slice(&output.stdout).expect("one JSON object");
+    assert!(result["flood"] == "status" && result["ratio"].as_f64() > Some(0.0), "{result}");
+    assert_eq!(file_count(dir.path()), 0);
+}
