@@ -9,19 +9,21 @@ mod probes;
 mod process;
 mod secured;
 
+use crate::clock;
 use crate::failure::Failure;
 use crate::logging;
 use http::Response;
 use probes::ShardLiveness;
 use sd_notify::NotifyState;
 use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::{Engine, Level};
+use tidelog_io::{Machine, Storage};
 use tidelog_metadata::{Answer, Query, Right};
 use tidelog_net::internal::{Audit, audit_allowed};
-use tidelog_runner::clock::{self, Moment};
 use tidelog_types::{Monotonic, PartitionId, Principal, PrincipalId};
 
 /// The longest wait for the status, which the metrics of logs need.
@@ -35,10 +37,10 @@ pub(crate) struct AdminPort {
     /// Empty while the node is being opened.
     engine: OnceLock<Engine>,
     pulse: Mutex<ShardLiveness>,
-    started: Moment,
+    started: Monotonic,
     audit: Mutex<Audit>,
     /// The last page of the logs, and the time until which it is served again.
-    logs: Mutex<Option<(Moment, Response)>>,
+    logs: Mutex<Option<(Monotonic, Response)>>,
 }
 
 impl AdminPort {
@@ -76,7 +78,7 @@ impl AdminPort {
     /// The audit, in its current period.
     fn audit(&self) -> std::sync::MutexGuard<'_, Audit> {
         let mut audit = self.audit.lock().unwrap_or_else(PoisonError::into_inner);
-        audit.tick(Monotonic(clock::now().nanos_since(self.started)));
+        audit.tick(Monotonic(0).after(clock::now().since(self.started)));
         audit
     }
 
@@ -159,14 +161,25 @@ impl http::Site for AdminPort {
             }
             "/metrics/clients" => metrics::page(&self.config, metrics::ClientMetrics(reports)),
             "/debug/config" => Response::text(200, self.config.to_toml()),
-            "/debug/host" => {
-                let host = tidelog_runner::host::Host::of(Some(&self.config.node.data_dir));
-                Response::text(200, format!("{:#}\n", serde_json::json!(host)))
-            }
+            "/debug/host" => Response::text(200, format!("{:#}\n", host(&self.config.node.data_dir))),
             "/debug/log" => Response::text(200, logging::recent()),
             _ => Response::text(404, format!("This port has no such page. It has:\n{PAGES}")),
         }
     }
+}
+
+/// Describes the machine and the device that holds `dir`, with the same fields as a benchmark's report.
+fn host(dir: &Path) -> serde_json::Value {
+    let (mut host, Storage { device, mount, .. }) = (serde_json::json!(Machine::read()), &Storage::of(dir));
+    let (device, mount) = (device.as_ref(), mount.as_ref());
+    let cache = device.and_then(|device| device.volatile_cache);
+    host["device"] = device.map(|device| device.name.as_str()).into();
+    host["device_model"] = device.and_then(|device| device.model.as_deref()).into();
+    host["write_cache"] = cache.map(|volatile| if volatile { "write back" } else { "write through" }).into();
+    host["fua"] = device.and_then(|device| device.fua).into();
+    host["filesystem"] = mount.map(|mount| mount.file_system.as_str()).into();
+    host["mount_options"] = mount.map(|mount| mount.options.as_str()).into();
+    host
 }
 
 /// Opens the socket of `admin.listen`. Returns `None` if the key is not set.

@@ -1,11 +1,11 @@
 //! Parsing the values of flags: durations, sizes, addresses, partitions.
 
+use crate::clock;
 use chrono::DateTime;
 use std::time::Duration;
 use tidelog::config::unit;
 use tidelog::reads::Address;
 use tidelog::reads::Start;
-use tidelog_runner::clock;
 use tidelog_types::{At, Era, Offset, PartitionId, ReplicatedMs};
 
 /// A duration with its unit: `5s`, `50ms`.

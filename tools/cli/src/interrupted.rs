@@ -5,7 +5,7 @@ use crate::logging;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::BTreeMap;
-use std::io::{Error, ErrorKind, IsTerminal, Read};
+use std::io::{Error, ErrorKind, IsTerminal};
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -126,27 +126,6 @@ pub(crate) fn undo(action: impl FnOnce() + Send + 'static) -> Result<Undo, Failu
 /// On an interruption, removes the files in `dir` that are named after this process, and exits with code 1.
 pub(crate) fn clean_up_on_interrupt(dir: PathBuf) -> Result<(), Failure> {
     clean_up_guard(dir).map(std::mem::forget)
-}
-
-/// Checks that a result can be written to `path`. On an interruption, removes the draft of that file.
-///
-/// Every result of this kind begins with `head`. Any other file with content is not replaced.
-pub(crate) fn prepare_to_write(path: &Path, head: &str) -> Result<(), Failure> {
-    check_replaceable(path, head)?;
-    clean_up_on_interrupt(path.with_file_name("."))?;
-    Ok(tidelog_runner::results::check_writable(path)?)
-}
-
-fn check_replaceable(path: &Path, head: &str) -> Result<(), Failure> {
-    let mut found = vec![0; head.len()];
-    if path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0)
-        && (std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut found)).is_err()
-            || found != head.as_bytes())
-    {
-        let message = format!("{} exists, and this command did not write it", path.display());
-        return Err(Failure::usage(message).advise("name another file, or remove that one"));
-    }
-    Ok(())
 }
 
 /// As [`clean_up_on_interrupt`], while the guard lives.

@@ -8,6 +8,7 @@ mod admin_port;
 mod advice;
 mod announcer;
 mod cli;
+mod clock;
 mod commands;
 mod disk_space;
 mod failure;

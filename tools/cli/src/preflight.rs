@@ -78,9 +78,9 @@ struct SyncTiming {
 }
 
 #[derive(Clone, Copy, Debug, Serialize)]
-struct Percentiles {
-    p50_us: u128,
-    p99_us: u128,
+pub(crate) struct Percentiles {
+    pub(crate) p50_us: u128,
+    pub(crate) p99_us: u128,
     max_us: u128,
 }
 
@@ -126,16 +126,12 @@ impl Preflight {
         })
     }
 
-    /// Returns the latency of one small durable write, with the faster way to sync.
-    pub(crate) fn lone_write(&self) -> tidelog_runner::device::LoneWrite {
-        let took = if self.sync.faster == "fdatasync" { self.sync.fdatasync } else { self.sync.dsync };
-        let (p50_us, p99_us) = (took.p50_us as f64, took.p99_us as f64);
-        tidelog_runner::device::LoneWrite {
-            back_end: "blocking".into(),
-            sync: self.sync.faster.into(),
-            p50_us,
-            p99_us,
-        }
+    /// Returns the name of the faster sync method, and the latency of one small durable write with it.
+    pub(crate) fn faster_sync(&self) -> (&'static str, Percentiles) {
+        (
+            self.sync.faster,
+            if self.sync.faster == "fdatasync" { self.sync.fdatasync } else { self.sync.dsync },
+        )
     }
 
     /// Returns the human-readable lines.

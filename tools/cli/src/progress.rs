@@ -1,11 +1,12 @@
 //! The progress of a long command, on stderr: a bar on a terminal, and plain lines elsewhere.
 
+use crate::clock;
 use crate::logging;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::cell::Cell;
 use std::io::IsTerminal;
 use std::time::Duration;
-use tidelog_runner::{Progress, clock};
+use tidelog_types::Monotonic;
 
 /// Shows progress. It draws only when it is called, so it takes no processor time from a measurement. Dropping it
 /// removes the bar.
@@ -26,10 +27,9 @@ impl Bar {
             steps: Cell::default(),
         }
     }
-}
 
-impl Progress for Bar {
-    fn stage(&self, title: &str, steps: u64) {
+    /// Begins a stage of `steps` steps.
+    pub(crate) fn stage(&self, title: &str, steps: u64) {
         self.steps.set((0, steps));
         self.say(title);
         if let Some(bar) = &self.bar {
@@ -39,7 +39,8 @@ impl Progress for Bar {
         }
     }
 
-    fn step(&self, result: &str) {
+    /// Counts one finished step, and shows its result.
+    pub(crate) fn step(&self, result: &str) {
         let (done, planned) = self.steps.get();
         let (done, planned) = (done + 1, planned.max(done + 1));
         self.steps.set((done, planned));
@@ -53,7 +54,8 @@ impl Progress for Bar {
         }
     }
 
-    fn say(&self, line: &str) {
+    /// Prints a line that stays.
+    pub(crate) fn say(&self, line: &str) {
         match &self.bar {
             Some(bar) => bar.println(line),
             None => logging::say(line),
@@ -106,9 +108,9 @@ pub(crate) struct WaitIndicator {
     /// The most work that was left at any time.
     total: u64,
     /// The time at which that much was first left.
-    began: clock::Moment,
+    began: Monotonic,
     /// The last plain line, and its time.
-    told: (String, clock::Moment),
+    told: (String, Monotonic),
 }
 
 impl WaitIndicator {

@@ -2,6 +2,7 @@
 //!
 //! The status of many partitions comes in pieces, and a node that has sent one piece has more time for the next.
 
+use crate::clock;
 use crate::failure::Failure;
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -12,7 +13,6 @@ use tidelog::status::{NodeStatus, PartitionStatus};
 use tidelog_net::client::Admin;
 use tidelog_net::reads::Target;
 use tidelog_net::{Client, ClientRequest, Error};
-use tidelog_runner::clock;
 use tidelog_types::{Address, NodeId, PartitionId, filled};
 
 /// How long a node usually has to answer.

@@ -3,14 +3,14 @@
 //! The synchronous HTTP servers among the libraries bound none of these, and the others need an async runtime.
 
 use super::secured::SecuredStream;
+use crate::clock;
 use std::collections::VecDeque;
 use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidelog_connection::{LayerFactory, begins_handshake};
-use tidelog_runner::clock::{self, Moment};
-use tidelog_types::Principal;
+use tidelog_types::{Monotonic, Principal};
 
 /// Beyond this number, a new connection ends the oldest one. So silent connections cannot keep a probe out.
 const CONNECTIONS_MAX: usize = 16;
@@ -130,7 +130,7 @@ pub(crate) fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> 
 /// A connection with one deadline for all of its reads and writes.
 struct DeadlineStream<'a> {
     stream: &'a TcpStream,
-    until: Moment,
+    until: Monotonic,
 }
 
 impl DeadlineStream<'_> {

@@ -1,6 +1,7 @@
 //! `tidelog acl` and `tidelog quota`: the rights and the limits of clients.
 
 use super::ClusterArgs;
+use crate::clock;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag::{self, Limit};
 use crate::output::{OutputArgs, count};
@@ -8,7 +9,6 @@ use crate::{logging, roll_call};
 use serde_json::json;
 use std::time::Duration;
 use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, Quota, Right};
-use tidelog_runner::clock;
 use tidelog_types::NodeId;
 
 pub(crate) const ACL_EXAMPLES: &str = "Examples:

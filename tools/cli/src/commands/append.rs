@@ -2,6 +2,7 @@
 
 use super::log::NamedPartition;
 use super::{ClusterArgs, RecordArgs};
+use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::framing::{Framing, InputError, Records};
@@ -22,11 +23,10 @@ use tidelog::internal::request::Reply;
 use tidelog::writes::{Completed, RequestQueue};
 use tidelog::{Batch, Error, Level, NoResult, RequestError};
 use tidelog_net::{Client, ClientRequest};
-use tidelog_runner::clock;
 use tidelog_types::limits::{PAYLOAD_BYTES_MAX, RECORDS_MAX};
 use tidelog_types::{
-    AppendOptions, At, Fence, LogName, Offset, PartitionId, ResourceId, Sequence, SessionKey, SessionRef,
-    framed_bytes,
+    AppendOptions, At, Fence, LogName, Monotonic, Offset, PartitionId, ResourceId, Sequence, SessionKey,
+    SessionRef, framed_bytes,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -361,10 +361,10 @@ struct SilenceDetector {
     partition: PartitionId,
     timeout: Duration,
     /// The start of the current wait for an answer.
-    waits: Option<clock::Moment>,
+    waits: Option<Monotonic>,
     /// The record that revealed the current silence, and the time at which it did.
     since: Option<u64>,
-    found_at: Option<clock::Moment>,
+    found_at: Option<Monotonic>,
     asking: bool,
 }
 
@@ -525,7 +525,7 @@ struct OutcomePrinter {
     acked: u64,
     unknown: u64,
     refused: u64,
-    shown: clock::Moment,
+    shown: Monotonic,
     terminal: bool,
     failures: Failures,
     known: Arc<KnownOutcomes>,

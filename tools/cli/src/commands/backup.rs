@@ -1,6 +1,7 @@
 //! `tidelog backup` and `tidelog restore`. The crate `tidelog-backup` does the work.
 
 use super::ClusterArgs;
+use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag::{self, Limit};
 use crate::output::{OutputArgs, about, count, iso_time};
@@ -15,7 +16,6 @@ use tidelog_backup::{
     RestoreOptions, RestoreOutcome, Span, Store, Summary, block_on,
 };
 use tidelog_net::Client;
-use tidelog_runner::clock;
 use tidelog_types::{LogName, ReplicatedMs};
 
 pub(crate) const EXAMPLES: &str = "Examples:

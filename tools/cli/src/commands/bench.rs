@@ -9,7 +9,11 @@ mod suite;
 mod workload;
 
 use crate::failure::{Exit, Failure};
-use tidelog_runner::BenchError;
+use crate::interrupted::clean_up_on_interrupt;
+use crate::progress::Bar;
+use std::io::Read;
+use std::path::Path;
+use tidelog_runner::{BenchError, Progress};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog bench suite --dir .
@@ -77,6 +81,41 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Report(args) => report::run(args),
         Command::Storage(_) => Err(moved("storage")),
         Command::Isolation(_) => Err(moved("isolation")),
+    }
+}
+
+/// Checks that a result can be written to `path`. On an interruption, removes the draft of that file.
+///
+/// Every result of this kind begins with `head`. Any other file with content is not replaced.
+pub(super) fn prepare_to_write(path: &Path, head: &str) -> Result<(), Failure> {
+    check_replaceable(path, head)?;
+    clean_up_on_interrupt(path.with_file_name("."))?;
+    Ok(tidelog_runner::results::check_writable(path)?)
+}
+
+fn check_replaceable(path: &Path, head: &str) -> Result<(), Failure> {
+    let mut found = vec![0; head.len()];
+    if path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0)
+        && (std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut found)).is_err()
+            || found != head.as_bytes())
+    {
+        let message = format!("{} exists, and this command did not write it", path.display());
+        return Err(Failure::usage(message).advise("name another file, or remove that one"));
+    }
+    Ok(())
+}
+
+impl Progress for Bar {
+    fn stage(&self, title: &str, steps: u64) {
+        Bar::stage(self, title, steps);
+    }
+
+    fn step(&self, result: &str) {
+        Bar::step(self, result);
+    }
+
+    fn say(&self, line: &str) {
+        Bar::say(self, line);
     }
 }
 

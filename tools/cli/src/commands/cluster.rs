@@ -5,6 +5,7 @@ mod settings;
 mod time;
 
 use super::ClusterArgs;
+use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
@@ -13,7 +14,6 @@ use serde::Serialize;
 use std::time::Duration;
 use tidelog::internal::request::NodeStatus;
 use tidelog_net::{Client, ClientRequest};
-use tidelog_runner::clock;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog cluster health --cluster 127.0.0.1:7101

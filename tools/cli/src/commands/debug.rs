@@ -2,6 +2,7 @@
 
 use super::ClusterArgs;
 use crate::admin_port::http;
+use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::health::Health;
 use crate::output::{Output, OutputArgs, Printer, count};
@@ -12,7 +13,6 @@ use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use tidelog_net::Client;
-use tidelog_runner::clock;
 use tidelog_types::Address;
 
 pub(crate) const EXAMPLES: &str = "Example:

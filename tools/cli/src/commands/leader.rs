@@ -2,6 +2,7 @@
 
 use super::ClusterArgs;
 use super::log::LogArgs;
+use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Failures, Output, OutputArgs, Printer, count};
@@ -13,7 +14,6 @@ use tidelog::errors::TransferReason;
 use tidelog::internal::request::{AdminReply, Reply};
 use tidelog_net::writes::{Completed, RequestQueue};
 use tidelog_net::{Client, ClientRequest, Error};
-use tidelog_runner::clock;
 use tidelog_types::{NodeId, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:

@@ -4,6 +4,7 @@ mod job;
 mod run;
 
 use super::{ClusterArgs, consistent_core};
+use crate::clock;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::output::{Output, OutputArgs, Printer, escaped};
 use crate::{flag, interrupted, logging};
@@ -13,8 +14,7 @@ use tidelog_metadata::{LEASE_TIME_MS, check_name};
 use tidelog_net::Error;
 use tidelog_net::client::coordination::{Claim, HeldTask, ResourceHeld, TaskEvent};
 use tidelog_net::client::{ConsistentCore, Outcome};
-use tidelog_runner::clock;
-use tidelog_types::Fence;
+use tidelog_types::{Fence, Monotonic};
 
 pub(crate) const LEASE_EXAMPLES: &str = "Examples:
   tidelog lease grant printer --ttl 30s --cluster 127.0.0.1:7101 --output json
@@ -366,7 +366,7 @@ fn keep(args: &KeepArgs) -> Result<Exit, Failure> {
 }
 
 /// Renews leases, whose last renewal was sent at `kept`, until some have ended. Returns those.
-fn follow(core: &ConsistentCore, leases: &[u64], mut kept: clock::Moment) -> Result<Vec<u64>, Failure> {
+fn follow(core: &ConsistentCore, leases: &[u64], mut kept: Monotonic) -> Result<Vec<u64>, Failure> {
     interrupted::on_interruption(|| Exit::Done)?;
     interrupted::on_reader_gone(|| Exit::Done)?;
     let all = core.leases().wait().map_err(failed)?;

@@ -11,6 +11,7 @@ pub(crate) mod target;
 
 use super::ClusterArgs;
 use super::log::{COPY_TIMEOUT, CORE_TIMEOUT, LogArgs, named};
+use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
@@ -25,8 +26,7 @@ use tidelog::internal::request::{
 };
 use tidelog_net::reads::Target;
 use tidelog_net::{Client, ClientRequest, Error};
-use tidelog_runner::clock;
-use tidelog_types::{Index, NodeId, Offset, PartitionId, Position};
+use tidelog_types::{Index, Monotonic, NodeId, Offset, PartitionId, Position};
 
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog member list --cluster 127.0.0.1:7101";
@@ -366,7 +366,7 @@ const REQUEST: Duration = Duration::from_secs(5);
 
 /// The time-out of the next request of a command that ends at `until`. It is at least a second, so `--timeout 0s` still
 /// asks once.
-fn request_time(until: clock::Moment) -> Duration {
+fn request_time(until: Monotonic) -> Duration {
     until.since(clock::now()).clamp(Duration::from_secs(1), REQUEST)
 }
 
@@ -484,7 +484,7 @@ fn ask(
     view: &MembersView,
     next: &Members,
     force: bool,
-    until: clock::Moment,
+    until: Monotonic,
 ) -> Result<Position, StepRefusal> {
     let nodes = |nodes: &Nodes| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
     let (expect, partition) = (Index(view.configuration), PartitionId(view.partition));

@@ -1,5 +1,6 @@
 //! `tidelog pki`: a certificate authority for one cluster, and the flags with which commands use a certificate.
 
+use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{OutputArgs, iso_time};
@@ -8,7 +9,6 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_net::ClientOptions;
-use tidelog_runner::clock;
 use tidelog_tls::{Authority, Credentials, Files};
 use tidelog_types::{NodeId, Principal};
 

@@ -125,10 +125,9 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     tracing::info!(directory = %config.node.data_dir.display(), "opening");
     let (port, admin) = AdminPort::start(&config)?;
     let kafka = tidelog_kafka::Port::bind(&config).map_err(Failure::failed)?;
-    let begun = tidelog_runner::clock::now();
+    let begun = crate::clock::now();
     let engine = tidelog_net::open(config).map_err(Failure::failed)?;
-    let recovered_ms =
-        u64::try_from(tidelog_runner::clock::now().since(begun).as_millis()).unwrap_or(u64::MAX);
+    let recovered_ms = u64::try_from(crate::clock::now().since(begun).as_millis()).unwrap_or(u64::MAX);
     stop.opened(&engine);
     port.opened(&engine)?;
     let ready = engine.ready().clone();

@@ -2,6 +2,7 @@
 
 use super::ClusterArgs;
 use super::log::LogArgs;
+use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
@@ -12,8 +13,7 @@ use tidelog::internal::request::{AdminReply, Reply};
 use tidelog_net::reads::Target;
 use tidelog_net::writes::{Completed, RequestQueue};
 use tidelog_net::{ClientRequest, Error};
-use tidelog_runner::clock;
-use tidelog_types::{Address, PartitionId};
+use tidelog_types::{Address, Monotonic, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog snapshot take --partition core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
@@ -161,8 +161,8 @@ impl AskedNode {
 /// Reports progress on stderr: one updating line on a terminal, or a new line every few seconds elsewhere.
 struct ProgressLine {
     terminal: bool,
-    begun: clock::Moment,
-    told: clock::Moment,
+    begun: Monotonic,
+    told: Monotonic,
     step: Duration,
     timeout: Duration,
 }

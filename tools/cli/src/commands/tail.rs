@@ -3,6 +3,7 @@
 use super::member::LOOK;
 use super::read::{PrintArgs, StartArgs};
 use super::{ClusterArgs, RecordArgs};
+use crate::clock;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::output::Printer;
 use crate::{flag, interrupted, logging};
@@ -12,7 +13,6 @@ use std::time::Duration;
 use tidelog::reads::{Start, TailError, TailEvent};
 use tidelog::{Error, Level, RequestError};
 use tidelog_net::reads::Target;
-use tidelog_runner::clock;
 use tidelog_types::{NodeId, Offset};
 
 pub(crate) const EXAMPLES: &str = "Examples:

@@ -6,6 +6,7 @@ mod screen;
 mod tables;
 
 use super::ClusterArgs;
+use crate::clock;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
@@ -14,7 +15,6 @@ use sample::{Sample, Sampler};
 use std::io::IsTerminal;
 use std::time::Duration;
 use tables::View;
-use tidelog_runner::clock;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog top --cluster 127.0.0.1:7101

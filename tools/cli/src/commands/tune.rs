@@ -68,7 +68,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         return Err(Failure::usage(format!("{} does not end with .toml", args.out.display()))
             .advise("give --out a name such as tuned.toml"));
     }
-    interrupted::prepare_to_write(&args.out, &format!("# {PROFILE_HEAD}"))?;
+    super::bench::prepare_to_write(&args.out, &format!("# {PROFILE_HEAD}"))?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let partitions = args.partitions.unwrap_or(1 << (cores / 2).clamp(1, 32).ilog2());
     let base = args.node.config(&args.dir, partitions.into())?;

@@ -272,6 +272,21 @@ fn text_files(folder: &str) -> Vec<(String, String)> {
     files
 }
 
+/// The server and the ordinary commands must not depend on the benchmark library.
+#[test]
+fn only_the_commands_that_measure_use_the_benchmark_library() {
+    let measures = |path: &str| {
+        let command =
+            path.strip_prefix("tools/cli/src/commands/").and_then(|rest| rest.split(['/', '.']).next());
+        matches!(command, Some("bench" | "demo" | "tune"))
+    };
+    let users =
+        text_files("tools/cli/src/").into_iter().filter(|(_, source)| source.contains("tidelog_runner"));
+    let (allowed, others): (Vec<_>, Vec<_>) = users.map(|(path, _)| path).partition(|path| measures(path));
+    assert!(!allowed.is_empty(), "the uses are found");
+    assert!(others.is_empty(), "only bench, demo and tune may use tidelog_runner: {others:#?}");
+}
+
 #[test]
 fn every_test_that_the_guarantees_cite_is_there() {
     let files = text_files("");

@@ -38,6 +38,9 @@ fn a_node_is_seen_through_its_admin_port_and_the_commands() {
     assert_eq!(scrape_with("tidelog_partitions_led", " 102.0").lines().count(), few.lines().count());
     assert!(get(&ready, "/metrics/logs").contains("log=\"many\"} 100.0"));
     assert!(get(&ready, "/livez").starts_with("HTTP/1.1 200"));
+    let host = serde_json::json!(tidelog_runner::host::Host::of(Some(&cluster.place(1).data)));
+    let page = get(&ready, "/debug/host");
+    assert!(page.ends_with(&format!("\r\n\r\n{host:#}\n")), "a benchmark's report has {host:#}, but: {page}");
 
     scrape_with("tidelog_symptom", "\"cursor_behind\"} 1.0");
     let health = cluster.command(&["cluster", "health", "--wait", "60s"]);

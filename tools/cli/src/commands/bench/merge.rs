@@ -1,8 +1,8 @@
 //! `tidelog bench merge`: one result from the runs of several load generators.
 
+use super::prepare_to_write;
 use super::workload::verdict;
 use crate::failure::{Exit, Failure};
-use crate::interrupted::prepare_to_write;
 use crate::output::{Output, OutputArgs, Printer};
 use std::path::PathBuf;
 use tidelog_runner::Results;

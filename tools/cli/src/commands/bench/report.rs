@@ -1,7 +1,7 @@
 //! `tidelog bench report`: result files as one HTML page, or as single SVG files.
 
+use super::prepare_to_write;
 use crate::failure::{Exit, Failure};
-use crate::interrupted::prepare_to_write;
 use crate::output::{Output, OutputArgs, Printer};
 use std::path::{Path, PathBuf};
 use tidelog_runner::page::Page;

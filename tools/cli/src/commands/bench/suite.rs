@@ -1,9 +1,9 @@
 //! `tidelog bench suite`: all workloads on one host, within a given time.
 
 use super::node::NodeArgs;
+use super::prepare_to_write;
 use super::workload::{Workload, knee_line, note_lines, shards_lines};
 use crate::failure::{Exit, Failure};
-use crate::interrupted::prepare_to_write;
 use crate::output::{Output, OutputArgs, Printer};
 use crate::progress::Bar;
 use clap::Parser;
@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use tidelog_runner::page::Page;
 use tidelog_runner::results::write_whole;
-use tidelog_runner::{Progress, Report, Results, clock};
+use tidelog_runner::{Report, Results, clock};
 
 pub(super) const EXAMPLES: &str = "Examples:
   tidelog bench suite --dir .

@@ -2,9 +2,9 @@
 
 use super::place::DeploymentArgs;
 use crate::failure::{Exit, Failure};
+use crate::flag;
 use crate::output::{Output, OutputArgs, Printer};
 use crate::progress::Bar;
-use crate::{flag, interrupted};
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_runner::workload::append::{Append, AppendPath};
@@ -389,7 +389,7 @@ impl Workload {
         for (path, head) in
             [(&common.save, Results::HEAD), (&common.latency_log, tidelog_runner::latency::LOG_HEAD)]
         {
-            path.as_deref().map(|path| interrupted::prepare_to_write(path, head)).transpose()?;
+            path.as_deref().map(|path| super::prepare_to_write(path, head)).transpose()?;
         }
         let (reports, removed) = if common.take_turns {
             self.measure(&TurnTaking)

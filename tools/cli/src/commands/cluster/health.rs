@@ -1,5 +1,6 @@
 //! `tidelog cluster health`: says in ten lines whether a cluster is healthy, and why not.
 
+use crate::clock;
 use crate::commands::ClusterArgs;
 use crate::commands::member::forecast;
 use crate::commands::member::target::NodeOrHost;
@@ -12,7 +13,6 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog_net::Client;
-use tidelog_runner::clock;
 use tidelog_types::NodeId;
 
 pub(super) const EXAMPLES: &str = "Examples:

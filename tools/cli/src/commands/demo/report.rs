@@ -8,7 +8,7 @@ use crate::preflight::Preflight;
 use serde::Serialize;
 use std::path::Path;
 use tidelog::config::Config;
-use tidelog_runner::device::DeviceReport;
+use tidelog_runner::device::{DeviceReport, LoneWrite};
 use tidelog_runner::host::Host;
 use tidelog_runner::load::Measurements;
 use tidelog_runner::page::Page;
@@ -79,13 +79,13 @@ impl Outcome {
             at_s: kill.at_ms as f64 / 1000.0,
             label: format!("leader (node {}) killed; fail-over: {}", kill.node, millis(kill.fail_over_ms)),
         });
+        let (sync, latency) = preflight.faster_sync();
+        let (p50_us, p99_us) = (latency.p50_us as f64, latency.p99_us as f64);
+        let lone_write = LoneWrite { back_end: "blocking".into(), sync: sync.into(), p50_us, p99_us };
         Report {
             rounds: vec![Round::of(&self.measured)],
             marks: killed.chain(self.marks.iter().cloned()).collect(),
-            device: Some(DeviceReport {
-                lone_write: Some(preflight.lone_write()),
-                ..DeviceReport::default()
-            }),
+            device: Some(DeviceReport { lone_write: Some(lone_write), ..DeviceReport::default() }),
             profile: config.profile.join(", "),
             settings: Site::Embedded(config).settings(),
             host: Host::of(Some(&config.node.data_dir)),

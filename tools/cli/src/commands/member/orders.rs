@@ -6,6 +6,7 @@ use super::partitions::log_names;
 use super::partitions::said;
 use super::target::NodeOrHost;
 use super::{LOOK, MembersClient, MoveOptionArgs, forecast, nodes_of};
+use crate::clock;
 use crate::commands::config::{FIRST_PORT, PORTS_APART};
 use crate::commands::log::named;
 use crate::failure::{Exit, Failure};
@@ -20,8 +21,7 @@ use tidelog_net::Error;
 use tidelog_net::client::Admin;
 use tidelog_net::client::admin::{ChangeProgress, Removal};
 use tidelog_net::reads::Target;
-use tidelog_runner::clock;
-use tidelog_types::{Address, Incarnation, NodeId, PartitionId};
+use tidelog_types::{Address, Incarnation, Monotonic, NodeId, PartitionId};
 
 /// The most nodes that `member add --host` looks for.
 const DRIVES_MAX: u16 = 32;
@@ -66,7 +66,7 @@ pub(crate) struct RemoveArgs {
 /// The requests of one command, which share its `--timeout`.
 pub(crate) struct OrderWatch<'a> {
     cluster: &'a MembersClient<'a>,
-    until: clock::Moment,
+    until: Monotonic,
 }
 
 impl<'a> OrderWatch<'a> {

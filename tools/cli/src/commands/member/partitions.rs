@@ -4,6 +4,7 @@ use super::forecast::{self, DryRunArgs};
 use super::{
     ClusterArgs, LEADER, LOOK, Members, MembersClient, MoveOptionArgs, Nodes, REQUEST, names, orders, reach,
 };
+use crate::clock;
 use crate::commands::log::{self, COPY_TIMEOUT, LogArgs, named};
 use crate::failure::{Exit, Failure};
 use crate::logging;
@@ -18,7 +19,6 @@ use tidelog_metadata::{Command as CoreCommand, HashRing};
 use tidelog_net::client::placement::{Members as Held, NodeView, PartitionView};
 use tidelog_net::reads::Target;
 use tidelog_net::{ClientRequest, Error};
-use tidelog_runner::clock;
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{LogId, LogName, NodeId, PartitionId};
 

@@ -3,6 +3,7 @@
 //! Only an operator can know that nodes never come back, or give up an entry that may have been committed. The planner of
 //! [`tidelog_net::client::admin`] makes the decisions. This module finds the nodes, prints the plan, and waits.
 
+use crate::clock;
 use crate::commands::ClusterArgs;
 use crate::commands::log::{LogArgs, named, settings_words};
 use crate::failure::{Exit, Failure};
@@ -17,7 +18,6 @@ use tidelog_net::client::admin::{
     Admin, Consent, DamagedEntry, GivenUpEntries, Nodes, PartitionPlan, RecoveryError, RecoveryOutlook,
     RecoveryPlan, names,
 };
-use tidelog_runner::clock;
 use tidelog_types::{LogName, PartitionId};
 
 /// The most partitions of the usual kind that a plan describes without `--verbose`.

@@ -6,8 +6,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog::internal::transport::owner;
 use tidelog::status::{Histogram, NodeStatus, PartitionStatus, ShardReport};
-use tidelog_runner::clock::Moment;
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::{Monotonic, NodeId, PartitionId};
 
 const LOGS_MAX: usize = 20;
 
@@ -58,11 +57,11 @@ pub(super) struct LogRow {
 #[derive(Default)]
 pub(super) struct Sampler {
     before: Vec<NodeLine>,
-    at: Option<Moment>,
+    at: Option<Monotonic>,
 }
 
 impl Sampler {
-    pub(super) fn next(&mut self, now: Moment, mut lines: Vec<NodeLine>) -> Sample {
+    pub(super) fn next(&mut self, now: Monotonic, mut lines: Vec<NodeLine>) -> Sample {
         lines.sort_by_key(|line| line.status.node);
         let seconds = self.at.replace(now).map_or(1.0, |then| now.since(then).as_secs_f64());
         let sample = Sample {

@@ -98,7 +98,7 @@ pub(super) mod tests {
     /// A sample of two seconds in which node 1 has served appends.
     pub(in super::super) fn busy_sample() -> Sample {
         let (mut sampler, start, mut lines) =
-            (Sampler::default(), tidelog_runner::clock::now(), [cluster(), cluster()]);
+            (Sampler::default(), crate::clock::now(), [cluster(), cluster()]);
         lines.iter_mut().for_each(|lines| lines[0].status.reports[0].traffic.append_us.add(900_000, 50_000));
         let [first, mut second] = lines;
         let node = &mut second[0].status;

@@ -1,0 +1,16 @@
+//! The real clocks, for commands and threads that run outside a shard and so have no `Io`.
+
+use nix::time::{ClockId, clock_gettime};
+use std::time::Duration;
+use tidelog_types::Monotonic;
+
+/// Returns the current time on the monotonic clock.
+pub(crate) fn now() -> Monotonic {
+    let time = clock_gettime(ClockId::CLOCK_MONOTONIC).expect("every Linux has this clock");
+    Monotonic(0).after(time.into())
+}
+
+/// Returns the time since 1970 on the wall clock.
+pub(crate) fn wall() -> Duration {
+    clock_gettime(ClockId::CLOCK_REALTIME).expect("every Linux has this clock").into()
+}
