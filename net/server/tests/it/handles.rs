@@ -1,12 +1,11 @@
 //! The handles of logs on real threads: at a client, and at an embedded node that forwards.
 
 use crate::nodes::{Nodes, P};
-use crate::waiting::{LONG, wait_for};
-use std::task::{Context, Waker};
+use crate::waiting::LONG;
 use tidelog::logs::LogChange;
-use tidelog::reads::{Start, TailEvent, Target};
+use tidelog::reads::{Start, TailEvent};
 use tidelog::writes::{AppendOptions, Sequence, SessionKey, SessionRef, WriterOptions};
-use tidelog::{Batch, Cluster, Engine, Error, LogOptions, Offset, Offsets, Partition, RequestError};
+use tidelog::{Batch, Cluster, Error, LogOptions, Offset, Offsets, RequestError};
 
 fn follower(nodes: &Nodes) -> u64 {
     1 + nodes.leader() % 3
@@ -110,27 +109,5 @@ fn writers_go_on_in_order_when_the_leader_stops() {
         assert!(own.eq((0..SENDS).map(|number| number.to_string())));
     }
     assert!(records.chunk_by(|a, b| a.index == b.index).count() < 2 * SENDS, "sends that wait are packed");
-    nodes.close();
-}
-
-#[test]
-fn a_dropped_tail_gives_up_its_place_at_the_node() {
-    let nodes = Nodes::start(1);
-    let (engine, client) = (nodes.engine(1), nodes.client());
-    let parked = |engine: &Engine| {
-        let bounds = engine.status().wait().unwrap().bounds;
-        bounds.into_iter().find(|bound| bound.name == "parked_reads").unwrap().used
-    };
-    let remote: Partition = client.partition_by_id(P).at(Target::Node(tidelog::NodeId(1)));
-    for log in [engine.partition_by_id(P), remote] {
-        let mut tail = log.tail(Start::End).into_iter();
-        assert!(matches!(tail.next(), Some(Ok(TailEvent::CaughtUp { .. }))));
-        assert!(tail.0.poll_next(&mut Context::from_waker(Waker::noop())).is_pending());
-        wait_for("the tail waits", || (parked(engine) == 1).then_some(()));
-        let began = tidelog_io::monotonic();
-        drop(tail);
-        wait_for("the read is gone", || (parked(engine) == 0).then_some(()));
-        assert!(tidelog_io::monotonic().since(began).as_secs() < 15, "the read has not waited for its 20 s");
-    }
     nodes.close();
 }

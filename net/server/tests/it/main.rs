@@ -15,7 +15,7 @@ mod nodes;
 mod reader;
 mod reads;
 mod real;
-mod real_node;
+mod retries;
 mod runs;
 mod shards;
 mod slow_nodes;

@@ -1,85 +1,109 @@
-//! Reads at every level on every replica, over real connections.
+//! Reads at every level on every replica, and tails.
 
-use crate::nodes::{Nodes, P, replica_at};
-use crate::waiting::wait_for;
+use crate::nodes::{Nodes, P};
 use std::collections::BTreeSet;
+use std::task::{Context, Waker};
 use std::time::Duration;
-use tidelog::Level as Own;
-use tidelog_client::Error;
+use tidelog::embedded::no_machines;
 use tidelog_client::reads::{TailEvent, Target};
 use tidelog_client::wire::ClientRequest;
+use tidelog_client::{Client, Error, Partition};
 use tidelog_protocol::{
     InvalidReason, Level, Read, ReadToken, Request, RequestError, Start, Until, WaitPolicy,
 };
+use tidelog_testing::TestCluster;
 use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Starts simulated nodes, and waits until all of them know a leader.
+fn start(nodes: u64) -> (TestCluster, Client) {
+    let mut cluster = TestCluster::new(nodes, |_| no_machines());
+    for id in 1..=nodes {
+        cluster.run(cluster.replica(NodeId(id), P).wait_for_leader()).unwrap();
+    }
+    let client = cluster.client();
+    (cluster, client)
+}
+
+/// The partition at one node.
+fn replica_at(client: &Client, id: u64) -> Partition {
+    client.partition_by_id(P).at(Target::Node(NodeId(id)))
+}
+
+/// The number of reads that wait for a record at node 1.
+fn parked_reads(cluster: &mut TestCluster) -> u64 {
+    let status = cluster.run(cluster.client().status(Target::Node(NodeId(1)))).unwrap();
+    status.bounds.into_iter().find(|bound| bound.name == "parked_reads").unwrap().used
+}
 
 /// Each strict level gets a record of its own, because one read would bring the replica up to date for the next.
 #[test]
 fn a_bound_on_the_staleness_is_kept() {
-    let nodes = Nodes::start(3);
-    let client = nodes.client();
+    let (mut cluster, client) = start(3);
     let log = client.partition_by_id(P);
     // With a staleness bound of zero, the node has to ask the leader, as for a linearizable read.
     for (round, level) in
         [Level::Linearizable, Level::Stale(Duration::ZERO)].repeat(40).into_iter().enumerate()
     {
         let payload = format!("record {round}");
-        let at = log.append(payload.clone()).wait().unwrap();
+        let at = cluster.run(log.append(payload.clone())).unwrap();
         for id in 1..=3 {
             let replica = replica_at(&client, id);
-            let read = replica.read_page(at.offsets.start.., level).wait().unwrap();
+            let read = cluster.run(replica.read_page(at.offsets.start.., level)).unwrap();
             assert!(read.records[0].index == at.index && read.records[0].payload == payload, "node {id}");
             if level == Level::Linearizable {
-                let applied = nodes.partition(id).read_barrier(Own::Linearizable).wait().unwrap();
+                let applied =
+                    cluster.run(cluster.replica(NodeId(id), P).read_barrier(Level::Linearizable)).unwrap();
                 assert!(applied >= at.offsets.end, "node {id}: {applied}");
             } else {
                 let most = Duration::from_secs(5);
-                let read = replica.read_page(.., Level::Stale(most)).wait().unwrap();
+                let read = cluster.run(replica.read_page(.., Level::Stale(most))).unwrap();
                 assert!(read.staleness.is_some_and(|staleness| staleness <= most), "{:?}", read.staleness);
             }
         }
     }
     // A read that targets the leader still finds it.
-    assert_eq!(log.read_page(.., Level::Linearizable).wait().unwrap().records[0].payload, "record 0");
-    nodes.close();
+    assert_eq!(cluster.run(log.read_page(.., Level::Linearizable)).unwrap().records[0].payload, "record 0");
 }
 
 #[test]
 fn a_follower_asks_the_next_leader_when_one_is_gone() {
-    let mut nodes = Nodes::start(3);
-    let client = nodes.client();
-    let at = client.partition_by_id(P).append("before").wait().unwrap();
-    let leader = nodes.leader();
+    let (mut cluster, client) = start(3);
+    let at = cluster.run(client.partition_by_id(P).append("before")).unwrap();
+    let leader = cluster.leader(P).get();
     let follower = leader % 3 + 1;
-    nodes.stop(leader);
+    cluster.kill(NodeId(leader));
     // This read arrives while there is no leader, or while it changes.
-    let read = nodes.partition(follower).read_page(at.offsets.start.., Own::Linearizable).wait().unwrap();
+    let read = cluster
+        .run(cluster.replica(NodeId(follower), P).read_page(at.offsets.start.., Level::Linearizable))
+        .unwrap();
     assert_eq!(read.records[0].payload, "before");
     // With two of three nodes gone, the log's freshness cannot be confirmed, and the read times out.
-    nodes.stop(6 - leader - follower);
+    cluster.kill(NodeId(6 - leader - follower));
     let read =
         ClientRequest::read(P, at.offsets.start.., Level::Linearizable).at(Target::Node(NodeId(follower)));
-    let late = client.request(read.within(Duration::from_millis(500))).wait().unwrap_err();
+    let late = cluster.run(client.request(read.within(Duration::from_millis(500)))).unwrap_err();
     assert!(matches!(late, Error::Unavailable { .. }), "{late:?}");
-    let local = replica_at(&client, follower).read_page(at.offsets.start.., Level::Local).wait().unwrap();
+    let local =
+        cluster.run(replica_at(&client, follower).read_page(at.offsets.start.., Level::Local)).unwrap();
     assert_eq!(local.records[0].payload, "before");
     let stale = Level::Stale(Duration::from_secs(3600));
-    let old = replica_at(&client, follower).read_page(at.offsets.start.., stale).wait().unwrap();
+    let old = cluster.run(replica_at(&client, follower).read_page(at.offsets.start.., stale)).unwrap();
     assert!(old.staleness.is_some_and(|staleness| staleness >= Duration::from_millis(400)), "{old:?}");
-    nodes.close();
 }
 
 #[test]
 fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
-    let nodes = Nodes::start(3);
-    let client = nodes.client();
+    let (mut cluster, client) = start(3);
     let read = |level, id| client.request(ClientRequest::read(P, .., level).at(Target::Node(NodeId(id))));
     for round in 0..40 {
-        let at = client.partition_by_id(P).append(format!("{round}")).wait().unwrap();
+        let at = cluster.run(client.partition_by_id(P).append(format!("{round}"))).unwrap();
         let token = client.partition_by_id(P).read_token(at.position).unwrap();
-        assert_eq!(nodes.partition(1).read_token(at.position), Some(token));
+        assert_eq!(cluster.replica(NodeId(1), P).read_token(at.position), Some(token));
         for id in 1..=3 {
-            let read = replica_at(&client, id).read_page(at.offsets.start.., Level::Session(token)).wait();
+            let read =
+                cluster.run(replica_at(&client, id).read_page(at.offsets.start.., Level::Session(token)));
             assert_eq!(read.unwrap().records[0].index, at.index);
         }
         let wrong = [
@@ -88,7 +112,7 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
             ReadToken { position: Position::new(at.index, Generation(77)), ..token },
         ];
         for token in wrong {
-            let refused = read(Level::Session(token), 1 + round % 3).wait().unwrap_err();
+            let refused = cluster.run(read(Level::Session(token), 1 + round % 3)).unwrap_err();
             let of_token = |reason| matches!(reason, InvalidReason::Token);
             assert!(
                 matches!(&refused, Error::Refused(RequestError::Invalid { reason, .. }) if of_token(*reason)),
@@ -97,19 +121,18 @@ fn a_token_is_reflected_everywhere_and_refused_where_it_does_not_belong() {
         }
     }
     // For a token beyond the end of the log, the error says how far the log reaches.
-    let at = client.partition_by_id(P).append("last").wait().unwrap();
+    let at = cluster.run(client.partition_by_id(P).append("last")).unwrap();
     let ahead = Position::new(Index(at.index.0 + 1000), at.generation);
     let token = client.partition_by_id(P).read_token(ahead).unwrap();
-    read(client.partition_by_id(P).token(&at).level(), 2).wait().unwrap();
+    cluster.run(read(client.partition_by_id(P).token(&at).level(), 2)).unwrap();
     let mut request = ClientRequest::read(P, .., Level::Session(token)).at(Target::Node(NodeId(2)));
     let Request::Read(Read::Records { wait_policy, .. }) = &mut request.request else { panic!("a read") };
     wait_policy.time = Duration::from_millis(300);
-    let late = client.request(request).wait().unwrap_err();
+    let late = cluster.run(client.request(request)).unwrap_err();
     assert!(
         matches!(late, Error::Refused(RequestError::Ahead { asked, high_water }) if asked == ahead.index && high_water >= at.index),
         "{late:?}"
     );
-    nodes.close();
 }
 
 /// Collects the records of a tail, up to the one with the payload `last`.
@@ -137,6 +160,7 @@ fn follow(
     got
 }
 
+/// This test has real nodes, so that the leader stops cleanly while other threads block on their tails.
 #[test]
 fn tails_go_on_when_the_leader_changes() {
     let mut nodes = Nodes::start(3);
@@ -182,14 +206,13 @@ fn tails_go_on_when_the_leader_changes() {
 /// goes on at another node.
 #[test]
 fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
-    let nodes = Nodes::start(3);
-    let client = nodes.client();
-    let leader = nodes.leader();
-    let first = client.partition_by_id(P).append("first").wait().unwrap();
-    let mut tail = client.partition_by_id(P).tail(first.offsets.start).into_iter();
-    assert!(matches!(tail.next(), Some(Ok(TailEvent::Record(_)))));
-    assert!(matches!(tail.next(), Some(Ok(TailEvent::CaughtUp { .. }))));
-    let reader = std::thread::spawn(move || follow(tail, "last"));
+    let (mut cluster, client) = start(3);
+    let leader = cluster.leader(P).get();
+    let first = cluster.run(client.partition_by_id(P).append("first")).unwrap();
+    let mut tail = client.partition_by_id(P).tail(first.offsets.start);
+    assert!(matches!(cluster.run(tail.next()), Some(Ok(TailEvent::Record(_)))));
+    assert!(matches!(cluster.run(tail.next()), Some(Ok(TailEvent::CaughtUp { .. }))));
+    assert!(tail.poll_next(&mut Context::from_waker(Waker::noop())).is_pending());
     let next = Request::Read(Read::Records {
         partition: P,
         from: first.offsets.end.into(),
@@ -201,84 +224,90 @@ fn a_tail_leaves_a_node_that_has_no_replica_any_more() {
     let next = ClientRequest::new(next).at(Target::Node(NodeId(leader))).within(Duration::from_secs(20));
     let waits = client.request(next);
     let others: Vec<NodeId> = (1..=3).filter(|id| *id != leader).map(NodeId).collect();
-    wait_for("both followers to be close", || {
-        match client.request(ClientRequest::change_members(P, Index(0), others.clone(), []).forced()).wait() {
-            Err(Error::Refused(RequestError::MembersUnchanged { again: true, .. })) => None,
-            changed => Some(changed.unwrap()),
-        }
-    });
+    // The followers need a moment to catch up.
+    cluster.run_for(SECOND);
+    cluster.run(client.request(ClientRequest::change_members(P, Index(0), others, []).forced())).unwrap();
     // The outcome of an append that meets the end of the leadership is unknown.
-    while client.partition_by_id(P).append("last").wait().is_err() {}
-    let read = reader.join().unwrap();
+    while cluster.run(client.partition_by_id(P).append("last")).is_err() {}
+    let read = follow(std::iter::from_fn(|| cluster.run(tail.next())), "last");
     assert!(matches!(&read[..], [(index, _)] if *index > first.index.get()), "{read:?}");
-    let answer = waits.wait();
+    let answer = cluster.run(waits);
     assert!(matches!(answer, Ok(_) | Err(Error::Refused(_))), "the node did not answer: {answer:?}");
-    nodes.close();
 }
 
 #[test]
 fn a_thousand_tails_wait_for_one_record() {
-    let nodes = Nodes::start(1);
-    let partition = nodes.partition(1);
-    let at = partition.append("before").wait().unwrap();
-    let mut tails: Vec<_> = (0..1000).map(|_| partition.tail(at.offsets.end).into_iter()).collect();
-    for tail in &mut tails {
-        assert!(matches!(tail.next(), Some(Ok(TailEvent::CaughtUp { end })) if end == at.offsets.end));
-    }
-    // Each tail asks for its next record, and waits.
-    let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
+    let (mut cluster, _) = start(1);
+    let partition = cluster.replica(NodeId(1), P);
+    let at = cluster.run(partition.append("before")).unwrap();
     let mut tails: Vec<_> = (0..1000).map(|_| partition.tail(at.offsets.end)).collect();
-    wait_for("all of them to wait", || {
-        for tail in &mut tails {
-            while tail.poll_next(&mut cx).is_ready() {}
-        }
-        let bounds = nodes.engine(1).status().wait().ok()?.bounds;
-        bounds.into_iter().find(|bound| bound.name == "parked_reads" && bound.used == 1000)
-    });
-    let next = partition.append("after").wait().unwrap();
+    for tail in &mut tails {
+        assert_eq!(cluster.run(tail.next()), Some(Ok(TailEvent::CaughtUp { end: at.offsets.end })));
+        // The tail asks for its next record, and waits.
+        assert!(tail.poll_next(&mut Context::from_waker(Waker::noop())).is_pending());
+    }
+    cluster.run_for(SECOND);
+    assert_eq!(parked_reads(&mut cluster), 1000);
+    let next = cluster.run(partition.append("after")).unwrap();
     let mut places = BTreeSet::new();
-    for tail in tails {
-        let Some(Ok(TailEvent::Record(record))) =
-            tail.into_iter().find(|next| matches!(next, Ok(TailEvent::Record(_))))
-        else {
-            panic!("it comes")
-        };
+    for tail in &mut tails {
+        let Some(Ok(TailEvent::Record(record))) = cluster.run(tail.next()) else { panic!("it comes") };
         assert_eq!((record.index, &record.payload[..]), (next.index, &b"after"[..]));
         places.insert(record.payload.as_ptr());
     }
     assert_eq!(places.len(), 1, "they share its bytes");
-    nodes.close();
 }
 
 #[test]
 fn a_tail_begins_at_a_time() {
-    let nodes = Nodes::start(1);
-    let partition = nodes.partition(1);
+    let (mut cluster, _) = start(1);
+    let partition = cluster.replica(NodeId(1), P);
     let times: Vec<_> = (0..200)
         .map(|round| {
-            let at = partition.append(format!("{round}")).wait().unwrap();
-            let read = partition.read_page(at.offsets.start..at.offsets.end, Own::Local).wait().unwrap();
+            let at = cluster.run(partition.append(format!("{round}"))).unwrap();
+            let read =
+                cluster.run(partition.read_page(at.offsets.start..at.offsets.end, Level::Local)).unwrap();
             (read.records[0].timestamp, at.index)
         })
         .collect();
     for (time, _) in times.iter().step_by(7) {
         let expected = times.iter().find(|(at, _)| at >= time).unwrap().1;
-        let first = partition.tail(Start::Time(*time)).into_iter().next().unwrap().unwrap();
+        let first = cluster.run(partition.tail(Start::Time(*time)).next()).unwrap().unwrap();
         assert!(matches!(first, TailEvent::Record(record) if record.index == expected), "{time}");
     }
-    nodes.close();
 }
 
 /// Regression: the read spent all its time at the first node, and then said that an acknowledged record was not
 /// committed.
 #[test]
 fn a_read_by_token_leaves_a_node_that_is_cut_off() {
-    let mut nodes = Nodes::start(3);
-    nodes.stop(1);
-    let writer = nodes.client();
-    let at = writer.partition_by_id(P).append("without node 1").wait().unwrap();
-    let level = writer.partition_by_id(P).token(&at).level();
-    let read = nodes.open_cut_off(1).partition_by_id(P).read_page(at.offsets.start.., level).wait().unwrap();
-    assert_eq!(read.records[0].payload, "without node 1");
-    nodes.close();
+    let (mut cluster, client) = start(3);
+    cluster.kill(NodeId(1));
+    cluster.isolate(NodeId(1));
+    // The client does not write, because it would learn the leader, and no longer ask node 1 first.
+    let leader = cluster.leader(P);
+    let writer = cluster.replica(leader, P);
+    let at = cluster.run(writer.append("without node 1")).unwrap();
+    cluster.start(NodeId(1));
+    cluster.run_for(SECOND);
+    let level = Level::Session(writer.read_token(at.position).unwrap());
+    let read = client.partition_by_id(P).read_page(at.offsets.start.., level);
+    cluster.run_for(SECOND / 10);
+    assert_eq!(parked_reads(&mut cluster), 1, "node 1 waits for the record");
+    assert_eq!(cluster.run(read).unwrap().records[0].payload, "without node 1");
+}
+
+#[test]
+fn a_dropped_tail_gives_up_its_place_at_the_node() {
+    let (mut cluster, client) = start(1);
+    for log in [cluster.parts(NodeId(1)).1.partition_by_id(P), replica_at(&client, 1)] {
+        let mut tail = log.tail(Start::End);
+        assert!(matches!(cluster.run(tail.next()), Some(Ok(TailEvent::CaughtUp { .. }))));
+        assert!(tail.poll_next(&mut Context::from_waker(Waker::noop())).is_pending());
+        cluster.run_for(SECOND);
+        assert_eq!(parked_reads(&mut cluster), 1);
+        drop(tail);
+        cluster.run_for(5 * SECOND);
+        assert_eq!(parked_reads(&mut cluster), 0, "the read has not waited for its 20 s");
+    }
 }

@@ -16,9 +16,11 @@ use tidelog_net::client::reads::Target;
 use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{Client, ClientOptions, Error};
 use tidelog_net::internal::{NetOptions, NetTransport};
-use tidelog_protocol::{InvalidReason, NodeStatus, Read, Reply, Request, RequestError, Write};
+use tidelog_protocol::{
+    InvalidReason, Level, NodeStatus, Read, Reply, Request, RequestError, Until, WaitPolicy, Write,
+};
 use tidelog_testing::internal::poll_transport;
-use tidelog_types::{Index, NodeId, PartitionId, filled};
+use tidelog_types::{Index, NodeId, Offset, PartitionId, filled};
 
 const P: PartitionId = PartitionId(0);
 
@@ -212,8 +214,8 @@ fn a_lone_caller_drives_and_the_thread_serves_a_request_that_it_leaves() {
 fn a_caller_that_drives_keeps_its_time_outs_and_is_woken_by_others() {
     let server = Server::start(BackEnd::Blocking);
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let read = ClientRequest::read(P, .., tidelog_protocol::Level::Local)
-        .at(Target::Address(silent.local_addr().unwrap().into()));
+    let read =
+        ClientRequest::read(P, .., Level::Local).at(Target::Address(silent.local_addr().unwrap().into()));
     let moment = Duration::from_millis(5);
     for _ in 0..10 {
         let [one, two, three] = [(); 3].map(|()| driven_client(&server));
@@ -241,6 +243,22 @@ fn callers_that_compete_for_the_turns_lose_no_request() {
         });
     }
     assert_eq!(server.stop(), 2000);
+}
+
+/// Regression: a program that had dropped its tail blocked until the tail's last request timed out.
+#[test]
+fn a_client_that_is_dropped_finishes_appends_and_waits_for_no_news() {
+    let nodes = crate::nodes::Nodes::start(1);
+    let client = nodes.client();
+    let mut read = ClientRequest::read(P, Offset(1000).., Level::Local).within(Duration::from_secs(60));
+    let Request::Read(Read::Records { wait_policy, .. }) = &mut read.request else { panic!("a read") };
+    *wait_policy = WaitPolicy { time: Duration::from_secs(30), until: Until::FirstRecord };
+    let (news, append) = (client.request(read), client.partition_by_id(P).append("last"));
+    drop(client);
+    append.wait().unwrap();
+    let news = news.wait();
+    assert!(matches!(&news, Err(Error::Unknown { why }) if why.contains("thread has ended")), "{news:?}");
+    nodes.close();
 }
 
 struct Unpark(std::thread::Thread);

@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog::config::{Config, InitialMember};
 use tidelog::{Engine, LocalReplica};
-use tidelog_client::reads::Target;
-use tidelog_client::{Client, ClientOptions, Partition};
+use tidelog_client::{Client, ClientOptions};
 use tidelog_types::{Address, NodeId, PartitionId};
 
 pub(crate) const P: PartitionId = PartitionId(0);
@@ -24,11 +23,6 @@ pub(crate) struct Nodes {
 fn initial_members(addresses: &[usize]) -> Vec<InitialMember> {
     let free = |count| Vec::from_iter((0..count).map(|_| free_address()));
     (1..).zip(addresses).map(|(id, count)| InitialMember::new(NodeId(id), free(*count))).collect()
-}
-
-/// The partition at one node.
-pub(crate) fn replica_at(client: &Client, id: u64) -> Partition {
-    client.partition_by_id(P).at(Target::Node(NodeId(id)))
 }
 
 impl Nodes {
@@ -70,20 +64,6 @@ impl Nodes {
 
     pub(crate) fn stop(&mut self, id: u64) {
         self.nodes.remove(&id).unwrap().close().unwrap();
-    }
-
-    /// Restarts a node at another address and with only wrong addresses for the others, so that no channel comes up.
-    /// Returns a client that asks this node first.
-    pub(crate) fn open_cut_off(&mut self, id: u64) -> Client {
-        let elsewhere = initial_members(&vec![1; self.initial_members.len()]);
-        let first = elsewhere[id as usize - 1].addresses[0].clone();
-        std::fs::remove_file(self.dir.path().join(format!("n{id}/addresses"))).unwrap();
-        let real = std::mem::replace(&mut self.initial_members, elsewhere);
-        self.open(id);
-        self.initial_members = real;
-        let seeds = std::iter::once(first)
-            .chain(self.initial_members.iter().map(|initial_member| initial_member.addresses[0].clone()));
-        Client::connect(ClientOptions::at(seeds.collect()).timeout(LONG)).unwrap()
     }
 
     pub(crate) fn partition(&self, id: u64) -> LocalReplica {
