@@ -1,26 +1,12 @@
 //! The bootstrap of a cluster over loopback, and the nodes that take part in it.
 
 use crate::common::strangers::said_to;
-use crate::loopback;
+use crate::nodes::{LONG, Nodes};
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::time::Duration;
-use tempfile::TempDir;
-use tidelog::Engine;
-use tidelog::config::Config;
+use std::net::{TcpListener, TcpStream};
 use tidelog::internal::bootstrap::Hello;
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello};
 use tidelog_types::{Incarnation, NodeId};
-
-const PATIENCE: Duration = Duration::from_secs(60);
-
-fn open(node: u64, dir: &TempDir, addresses: &[SocketAddr]) -> Engine {
-    let mut config = Config::builder("test").profile("tiny").node(node, dir.path()).set("node.create", true);
-    for (id, address) in (1..).zip(addresses) {
-        config = config.initial_member(id, *address);
-    }
-    tidelog_net::open(config.build().unwrap()).unwrap()
-}
 
 /// The next hello on a connection.
 fn hear(conn: &mut TcpStream) -> PeerHello {
@@ -44,9 +30,9 @@ fn hear(conn: &mut TcpStream) -> PeerHello {
 /// the stranger, and refused the real member for ever.
 #[test]
 fn a_stranger_that_says_a_founders_id_is_not_formed_with() {
-    let addresses = [(); 3].map(|()| loopback::free_address());
-    let dirs: Vec<_> = (0..3).map(|_| TempDir::new().unwrap()).collect();
-    let first = open(1, &dirs[0], &addresses);
+    let mut nodes = Nodes::new(&[1; 3], |_| {});
+    let addresses = [1, 2].map(|id| nodes.addresses(id)[0].socket().unwrap());
+    nodes.open(1);
 
     // The stranger learns the cluster's fixed settings from the hello that node 1 sends to node 2's address.
     let known = {
@@ -56,7 +42,7 @@ fn a_stranger_that_says_a_founders_id_is_not_formed_with() {
     let mut strangers = Vec::new();
     for node in [2, 3] {
         let mut conn = TcpStream::connect(addresses[0]).unwrap();
-        conn.set_read_timeout(Some(PATIENCE)).unwrap();
+        conn.set_read_timeout(Some(LONG)).unwrap();
         let hello =
             Hello { node: NodeId(node), incarnation: Incarnation(666), process: 666, ..known.clone() };
         conn.write_all(&said_to(0, hello.clone())).unwrap();
@@ -66,11 +52,8 @@ fn a_stranger_that_says_a_founders_id_is_not_formed_with() {
         strangers.push(conn);
     }
 
-    let others = [open(2, &dirs[1], &addresses), open(3, &dirs[2], &addresses)];
-    for node in others.iter().chain([&first]) {
-        node.wait_serving(|why| println!("{why}")).wait_timeout(PATIENCE).unwrap();
-        node.replica(tidelog_types::PartitionId(0)).wait_for_leader().wait_timeout(PATIENCE).unwrap();
-    }
+    (2..=3).for_each(|id| nodes.open(id));
+    (1..=3).for_each(|id| nodes.wait(id));
     drop(strangers);
-    others.iter().chain([&first]).for_each(|node| node.close().unwrap());
+    nodes.close();
 }

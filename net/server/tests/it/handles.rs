@@ -1,7 +1,6 @@
 //! The handles of logs on real threads: at a client, and at an embedded node that forwards.
 
-use crate::nodes::{Nodes, P};
-use crate::waiting::LONG;
+use crate::nodes::{LONG, Nodes, P};
 use tidelog::logs::LogChange;
 use tidelog::reads::{Start, TailEvent};
 use tidelog::writes::{AppendOptions, Sequence, SessionKey, SessionRef, WriterOptions};

@@ -8,7 +8,6 @@ mod handles;
 mod hostile;
 mod impostors;
 mod logs;
-mod loopback;
 mod newcomers;
 mod nodes;
 #[path = "../../../../engine/protocol/tests/it/reader.rs"]
@@ -21,5 +20,4 @@ mod shards;
 mod slow_nodes;
 mod snapshots;
 mod trust;
-mod waiting;
 mod wire;

@@ -1,122 +1,70 @@
-//! The same code over the real back-ends, on loopback: a node with a stand-in for a
-//! shard, and clients on threads.
+//! Clients on threads against a real node, over both back-ends.
 
-use crate::common::{appended, bootstrapped, hello};
+use crate::nodes::{LONG, Nodes, P};
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake};
 use std::time::Duration;
-use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{Transport, TransportEvent};
-use tidelog_io::{BackEnd, IoOptions, Wait, Waker, open_back_end};
+use tidelog::config::{self, Config};
+use tidelog_io::BackEnd;
 use tidelog_net::client::reads::Target;
 use tidelog_net::client::wire::ClientRequest;
-use tidelog_net::client::{Client, ClientOptions, Error};
-use tidelog_net::internal::{NetOptions, NetTransport};
-use tidelog_protocol::{
-    InvalidReason, Level, NodeStatus, Read, Reply, Request, RequestError, Until, WaitPolicy, Write,
-};
-use tidelog_testing::internal::poll_transport;
-use tidelog_types::{Index, NodeId, Offset, PartitionId, filled};
+use tidelog_net::client::{Client, Error};
+use tidelog_protocol::{Level, Read, Reply, Request, Until, WaitPolicy};
+use tidelog_types::{NodeId, Offset};
 
-const P: PartitionId = PartitionId(0);
-
-struct Server {
-    address: SocketAddr,
-    stop: Arc<AtomicBool>,
-    waker: Waker,
-    thread: std::thread::JoinHandle<u64>,
+/// Starts a single node with the default limits.
+fn start(back_end: BackEnd) -> Nodes {
+    Nodes::start_with(&[1], move |config| {
+        config.io.backend =
+            if back_end == BackEnd::Uring { config::BackEnd::Uring } else { config::BackEnd::Blocking };
+        let defaults = Config::single(&config.node.data_dir);
+        config.replication.uncommitted_entries = defaults.replication.uncommitted_entries;
+        config.limits = defaults.limits;
+    })
 }
 
-impl Server {
-    /// Starts a single node that acknowledges appends without storing them.
-    fn start(back_end: BackEnd) -> Server {
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = stop.clone();
-        let (ready, started) = std::sync::mpsc::channel();
-        let thread = std::thread::spawn(move || {
-            let options = filled!(IoOptions { connections_max: 200, registered_bytes: 0 });
-            let mut io = open_back_end(back_end, &options).unwrap();
-            let listen: SocketAddr = "127.0.0.1:0".parse().unwrap();
-            let net_options =
-                NetOptions::new(NodeId(1), vec![(NodeId(1), listen)], Duration::from_millis(50));
-            let mut net = NetTransport::new(net_options);
-            let hello = Hello { process: io.random(), bootstrapped: Some(bootstrapped(&[1])), ..hello(1) };
-            let address = net.start(io.as_mut(), hello).unwrap().unwrap();
-            ready.send((address, io.waker())).unwrap();
-            let mut index = 0;
-            while !stopped.load(Ordering::Acquire) {
-                net.flush(io.as_mut());
-                let wait = net.deadline().map_or(Wait::Forever, Wait::Until);
-                for event in poll_transport(&mut net, io.as_mut(), wait) {
-                    let TransportEvent::Request { client, request } = event else { continue };
-                    let appends = client.split_run(&request).map(Vec::from_iter);
-                    for (client, request) in appends.unwrap_or_else(|| vec![(client, request)]) {
-                        let response = match request {
-                            Request::Write(Write::Append { batch, payload_crc, .. }) => {
-                                if crc32c::crc32c(batch.payload()) == payload_crc {
-                                    index += 1;
-                                    Ok(appended(index - 1))
-                                } else {
-                                    Err(RequestError::Checksum)
-                                }
-                            }
-                            Request::Read(Read::Status { .. }) => {
-                                Ok(Reply::Status(Box::new(filled!(NodeStatus { node: NodeId(1) }))))
-                            }
-                            _ => Err(RequestError::invalid(InvalidReason::Other, "not here")),
-                        };
-                        net.respond(client, response);
-                    }
-                }
-            }
-            index
-        });
-        let (address, waker) = started.recv().expect("the server starts");
-        Server { address, stop, waker, thread }
-    }
-
-    fn stop(self) -> u64 {
-        self.stop.store(true, Ordering::Release);
-        self.waker.wake();
-        self.thread.join().unwrap()
-    }
+/// Closes the node, and returns the number of its records.
+fn stop(server: Nodes) -> u64 {
+    let end = server.partition(1).describe().wait().unwrap().bounds.end;
+    server.close();
+    end.0
 }
 
-fn each(check: fn(BackEnd, Server)) {
+fn each(check: fn(BackEnd, Nodes)) {
     for back_end in [BackEnd::Blocking, BackEnd::Uring] {
-        check(back_end, Server::start(back_end));
+        check(back_end, start(back_end));
     }
 }
 
 #[test]
 fn one_at_a_time() {
     each(|back_end, server| {
-        let client = Client::connect_over(back_end, ClientOptions::new(vec![server.address])).unwrap();
+        let client = Client::connect_over(back_end, server.client_options()).unwrap();
         for n in 1..=200 {
-            let position =
-                client.partition_by_id(P).append(Bytes::from(vec![n as u8; n * 97])).wait().unwrap();
-            assert_eq!(position.index, Index(n as u64));
+            let done = client.partition_by_id(P).append(Bytes::from(vec![n as u8; n * 97])).wait().unwrap();
+            assert_eq!(done.offsets.end, Offset(n as u64));
         }
-        assert_eq!(client.status(Target::Address(server.address.into())).wait().unwrap().node, NodeId(1));
+        assert_eq!(
+            client.status(Target::Address(server.addresses(1)[0].clone())).wait().unwrap().node,
+            NodeId(1)
+        );
         assert_eq!(client.status(Target::Node(NodeId(1))).wait().unwrap().node, NodeId(1));
         let large = client.partition_by_id(P).append(Bytes::from(vec![1; 2 << 20])).wait().unwrap();
-        assert_eq!(large.index, Index(201));
+        assert_eq!(large.offsets.end, Offset(201));
         drop(client);
-        assert_eq!(server.stop(), 201);
+        assert_eq!(stop(server), 201);
     });
 }
 
 #[test]
 fn in_bulk_over_several_connections() {
     each(|back_end, server| {
-        let options = ClientOptions::new(vec![server.address]).connections_per_node(4).in_flight_max(2000);
+        let options = server.client_options().connections_per_node(4).in_flight_max(2000);
         let client = Client::connect_over(back_end, options).unwrap();
         let mut bulk = client.raw_queue();
-        let (mut next, mut done, mut indexes, mut results) = (0, 0, BTreeSet::new(), Vec::new());
+        let (mut next, mut done, mut seen, mut results) = (0, 0, BTreeSet::new(), Vec::new());
         while done < 50_000u64 {
             while next < 50_000 {
                 let request = ClientRequest::append(P, Bytes::from(vec![7; 100])).on_lane(next as u32);
@@ -127,23 +75,23 @@ fn in_bulk_over_several_connections() {
             }
             bulk.wait(None, &mut results);
             for result in results.drain(..) {
-                let Ok(Reply::Appended { position, .. }) = result.outcome else { panic!("{result:?}") };
+                let Ok(Reply::Appended { offsets, .. }) = result.outcome else { panic!("{result:?}") };
                 assert!(result.at.0 > 0);
-                assert!(indexes.insert(position.index));
+                assert!(seen.insert(offsets.start));
                 done += 1;
             }
         }
         assert_eq!(bulk.in_flight(), 0);
         drop(bulk);
         drop(client);
-        assert_eq!(server.stop(), 50_000);
+        assert_eq!(stop(server), 50_000);
     });
 }
 
 #[test]
 fn one_in_flight_on_each_of_many_connections() {
     each(|back_end, server| {
-        let options = ClientOptions::new(vec![server.address]).connections_per_node(100);
+        let options = server.client_options().connections_per_node(100);
         let client = Client::connect_over(back_end, options).unwrap();
         let mut bulk = client.raw_queue();
         let ask = |lane: u64| ClientRequest::append(P, Bytes::from(vec![3; 1024])).on_lane(lane as u32);
@@ -163,7 +111,7 @@ fn one_in_flight_on_each_of_many_connections() {
         }
         drop(bulk);
         drop(client);
-        assert!(server.stop() >= 10_000);
+        assert!(stop(server) >= 10_000);
     });
 }
 
@@ -183,9 +131,9 @@ impl Drop for Traced {
 }
 
 /// Returns a client whose last answer this thread has received itself.
-fn driven_client(server: &Server) -> Client {
+fn driven_client(server: &Nodes) -> Client {
     let day = Duration::from_secs(24 * 3600);
-    let client = Client::connect(ClientOptions::new(vec![server.address]).timeout(day)).unwrap();
+    let client = Client::connect(server.client_options().timeout(day)).unwrap();
     let (dropped, by) = std::sync::mpsc::channel();
     let has_driven = (0..10_000).any(|_| {
         client.partition_by_id(P).append(Bytes::from_owner(Traced(dropped.clone()))).wait().unwrap();
@@ -197,22 +145,22 @@ fn driven_client(server: &Server) -> Client {
 
 #[test]
 fn a_lone_caller_drives_and_the_thread_serves_a_request_that_it_leaves() {
-    let server = Server::start(BackEnd::Blocking);
+    let server = start(BackEnd::Blocking);
     for _ in 0..20 {
         let (client, (dropped, answered)) = (driven_client(&server), std::sync::mpsc::channel());
         let append = client.partition_by_id(P).append(Bytes::from_owner(Traced(dropped)));
-        answered.recv_timeout(crate::waiting::LONG).unwrap();
+        answered.recv_timeout(LONG).unwrap();
         append.wait().unwrap();
         let last = client.partition_by_id(P).append("last");
         client.close();
         last.wait_timeout(Duration::ZERO).unwrap();
     }
-    server.stop();
+    server.close();
 }
 
 #[test]
 fn a_caller_that_drives_keeps_its_time_outs_and_is_woken_by_others() {
-    let server = Server::start(BackEnd::Blocking);
+    let server = start(BackEnd::Blocking);
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let read =
         ClientRequest::read(P, .., Level::Local).at(Target::Address(silent.local_addr().unwrap().into()));
@@ -227,14 +175,13 @@ fn a_caller_that_drives_keeps_its_time_outs_and_is_woken_by_others() {
         let _unanswered = three.request(read.clone());
         assert!(matches!(elsewhere.wait(), Err(Error::Unavailable { .. })));
     }
-    server.stop();
+    server.close();
 }
 
 #[test]
 fn callers_that_compete_for_the_turns_lose_no_request() {
-    let server = Server::start(BackEnd::Blocking);
-    let client =
-        Client::connect(ClientOptions::new(vec![server.address]).timeout(crate::waiting::LONG)).unwrap();
+    let server = start(BackEnd::Blocking);
+    let client = server.client();
     let append = || drop(client.partition_by_id(P).append("x").wait().unwrap());
     for _ in 0..200 {
         std::thread::scope(|scope| {
@@ -242,13 +189,13 @@ fn callers_that_compete_for_the_turns_lose_no_request() {
             (0..9).for_each(|_| append());
         });
     }
-    assert_eq!(server.stop(), 2000);
+    assert_eq!(stop(server), 2000);
 }
 
 /// Regression: a program that had dropped its tail blocked until the tail's last request timed out.
 #[test]
 fn a_client_that_is_dropped_finishes_appends_and_waits_for_no_news() {
-    let nodes = crate::nodes::Nodes::start(1);
+    let nodes = Nodes::start(1);
     let client = nodes.client();
     let mut read = ClientRequest::read(P, Offset(1000).., Level::Local).within(Duration::from_secs(60));
     let Request::Read(Read::Records { wait_policy, .. }) = &mut read.request else { panic!("a read") };
@@ -271,28 +218,27 @@ impl Wake for Unpark {
 
 #[test]
 fn answers_are_futures_on_any_executor() {
-    let server = Server::start(BackEnd::Blocking);
-    let client = Client::connect(ClientOptions::new(vec![server.address])).unwrap();
+    let server = start(BackEnd::Blocking);
+    let client = server.client();
     let mut future = std::pin::pin!(client.partition_by_id(P).append(Bytes::from_static(b"x")));
     let waker = Arc::new(Unpark(std::thread::current())).into();
-    let position = loop {
+    let done = loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(result) => break result.unwrap(),
             Poll::Pending => std::thread::park(),
         }
     };
-    assert_eq!(position.index, Index(1));
-    server.stop();
+    assert_eq!(done.offsets.end, Offset(1));
+    server.close();
 }
 
 #[test]
 fn nobody_there_is_unavailable_and_a_killed_server_makes_unknown_or_unavailable() {
-    let server = Server::start(BackEnd::Blocking);
-    let address = server.address;
-    let options = ClientOptions::new(vec![address]).timeout(Duration::from_millis(500));
+    let server = start(BackEnd::Blocking);
+    let options = server.client_options().timeout(Duration::from_millis(500));
     let client = Client::connect(options).unwrap();
     client.request(ClientRequest::append(P, "x").within(Duration::from_secs(60))).wait().unwrap();
-    server.stop();
+    server.close();
     let error = client.partition_by_id(P).append(Bytes::from_static(b"x")).wait().unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. } | Error::Unknown { .. }), "{error}");
     let error = client.partition_by_id(P).append(Bytes::from_static(b"x")).wait().unwrap_err();
@@ -301,10 +247,10 @@ fn nobody_there_is_unavailable_and_a_killed_server_makes_unknown_or_unavailable(
 
 #[test]
 fn an_address_in_use_is_said() {
-    let server = Server::start(BackEnd::Blocking);
-    let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).unwrap();
-    let options = NetOptions::new(NodeId(1), vec![(NodeId(1), server.address)], Duration::from_millis(50));
-    let error = NetTransport::new(options).start(io.as_mut(), hello(1)).unwrap_err().to_string();
-    assert!(error.contains(&server.address.to_string()) && error.contains("in use"), "{error}");
-    server.stop();
+    let (server, dir) = (start(BackEnd::Blocking), tempfile::tempdir().unwrap());
+    let mut config = Config::single(dir.path());
+    config.cluster.nodes[0].addresses = server.addresses(1).to_vec();
+    let error = tidelog_net::open(config).unwrap_err().to_string();
+    assert!(error.contains(&server.addresses(1)[0].to_string()) && error.contains("in use"), "{error}");
+    server.close();
 }

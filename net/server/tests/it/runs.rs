@@ -1,6 +1,7 @@
 //! Runs of plain appends between a client and whole nodes, in simulated time.
 
 use crate::common::requests::P;
+use crate::nodes::{LONG, Nodes, wait_for};
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
@@ -150,15 +151,13 @@ fn each_append_of_a_run_counts_against_the_limit_on_uncommitted_entries() {
 
 #[test]
 fn a_run_at_the_wrong_shard_is_forwarded_in_its_order() {
-    let nodes = crate::nodes::Nodes::start_with(&[2], |config| {
-        (config.node.shards, config.cluster.partitions) = (2, 2)
-    });
+    let nodes = Nodes::start_with(&[2], |config| (config.node.shards, config.cluster.partitions) = (2, 2));
     let client = nodes.client();
-    let log = client.partition_by_id(tidelog::PartitionId(1)).within(crate::waiting::LONG);
+    let log = client.partition_by_id(tidelog::PartitionId(1)).within(LONG);
     log.append("first").wait().unwrap();
     let wrong = log.at(tidelog_client::reads::Target::Address(nodes.addresses(1)[0].clone()));
     // Shard 0 redirects for a while, and then forwards.
-    let first = crate::waiting::wait_for("forwarding", || wrong.append("x").wait().ok()).offsets.end.0;
+    let first = wait_for("forwarding", || wrong.append("x").wait().ok()).offsets.end.0;
     let (mut queue, mut done) = (client.request_queue(16), Vec::new());
     (0..16).for_each(|n| queue.append(&wrong, n, vec![7; n as usize]).unwrap());
     while done.len() < 16 {

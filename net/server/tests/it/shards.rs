@@ -1,7 +1,6 @@
 //! Nodes with different numbers of shards, in one cluster and over real connections.
 
-use crate::nodes::Nodes;
-use crate::waiting::{LONG, wait_for};
+use crate::nodes::{LONG, Nodes, wait_for};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog::PartitionId;

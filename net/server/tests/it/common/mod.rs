@@ -1,4 +1,7 @@
 //! A simulated cluster: nodes with the real transport and a stub shard, and clients with the real core.
+//!
+//! Prefer `TestCluster`. The stub is for tests that look at the events which a shard consumes, or that need hellos and
+//! answers which a healthy node does not give on demand.
 
 pub(crate) mod requests;
 pub(crate) mod strangers;
@@ -654,7 +657,7 @@ impl Node {
 }
 
 /// The answer for one record at this offset, in a log without other entries.
-pub(crate) fn appended(offset: u64) -> Reply {
+fn appended(offset: u64) -> Reply {
     let position = Position::new(Index(offset + 1), Generation(1));
     Reply::Appended {
         offsets: Offsets::new(Offset(offset), 1),

@@ -100,7 +100,7 @@ fn new_files_are_taken_and_prove_the_same_directory() {
     for (from, to) in [(next.key, files.key), (next.certificate, files.certificate), (next.ca, files.ca)] {
         std::fs::rename(from, to).unwrap();
     }
-    crate::waiting::wait_for("the reload", || (own.validity() != before).then_some(()));
+    crate::nodes::wait_for("the reload", || (own.validity() != before).then_some(()));
     let [_, accepted] = shake(&own, &peer);
     assert_eq!(accepted.unwrap().proven().unwrap().key, Some(key));
 }

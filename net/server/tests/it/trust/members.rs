@@ -199,7 +199,7 @@ fn an_embedded_node_forwards_under_its_own_certificate() {
         [security.ca, security.certificate, security.key] = [ca, certificate, key].map(Some);
     });
     for id in [1, 2] {
-        let cluster = nodes.engine(id).cluster().within(crate::waiting::LONG);
+        let cluster = nodes.engine(id).cluster().within(crate::nodes::LONG);
         cluster.create_log(&format!("of-{id}"), tidelog::LogOptions::until_trimmed()).wait().unwrap();
     }
     nodes.close();
