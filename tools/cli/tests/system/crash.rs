@@ -1,6 +1,5 @@
-//! Processes that are killed or stopped in the middle of their work.
+//! Processes that are killed or stopped in the middle of their work. The simulator's scenarios kill and pause leaders.
 
-use crate::clock::wait_for;
 use crate::cluster::{Cluster, Shape};
 use crate::history::{Load, judge_all};
 use crate::kernel::{LOAD, rounds};
@@ -23,52 +22,6 @@ fn all_nodes_killed_at_once_under_load() {
         let acked = judge_all(&cluster, &told);
         assert!(acked >= 1000 * (round + 1), "{acked}");
     }
-    cluster.stop();
-}
-
-/// Only the leader is killed. Acknowledged records are in every log, unknown ones at most once, and refused ones never.
-#[test]
-fn the_leader_killed_under_load() {
-    let mut cluster = Cluster::start(&Shape::default());
-    let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "10s"]);
-    load.wait_acked(500);
-    let leader = cluster.wait_leader(0);
-    cluster.take(leader).kill();
-    load.wait_acked(500);
-    let next = cluster.wait_leader(0);
-    assert_ne!(next, leader);
-    cluster.start_node(leader);
-    load.wait_acked(500);
-    let told = load.finish();
-    assert!(judge_all(&cluster, &told) >= 1500);
-    cluster.stop();
-}
-
-/// A leader that sleeps longer than the election time-out and wakes up acknowledges
-/// nothing that is not in the log.
-#[test]
-fn a_leader_that_sleeps_acknowledges_nothing_stale() {
-    let mut cluster = Cluster::start(&Shape::default());
-    let leader = cluster.wait_leader(0);
-    let others: Vec<u64> = cluster.nodes().filter(|node| *node != leader).collect();
-    let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "10s"]);
-    let generation = |cluster: &Cluster, node| {
-        cluster.partition(node, 0).and_then(|p| p["generation"].as_u64()).unwrap_or(0)
-    };
-    let before = generation(&cluster, leader);
-    load.wait_acked(500);
-    cluster.node(leader).signal(Signal::SIGSTOP);
-    let next = cluster.wait_leader_among(0, &others);
-    assert!(generation(&cluster, next) > before);
-    load.wait_acked(500);
-    cluster.node(leader).signal(Signal::SIGCONT);
-    wait_for("the sleeper to follow", || {
-        let view = cluster.partition(leader, 0)?;
-        (view["role"] == "follower" && view["generation"].as_u64() > Some(before)).then_some(())
-    });
-    load.wait_acked(500);
-    let told = load.finish();
-    assert!(judge_all(&cluster, &told) >= 1500);
     cluster.stop();
 }
 
