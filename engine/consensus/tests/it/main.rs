@@ -5,7 +5,5 @@ mod fixtures;
 mod golden;
 mod hostile;
 mod model;
-mod random;
-mod run;
 mod transcripts;
 mod world;

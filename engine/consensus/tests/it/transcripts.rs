@@ -99,7 +99,7 @@ impl Script {
         match words {
             ["nodes", n] => self.world = World::new(number(n)?, 1),
             ["nodes", n, "spare", spares] => {
-                self.world = World::with_spares(number(n)?, number(spares)?, 1, Duration::from_secs(3600));
+                self.world = World::with_spares(number(n)?, number(spares)?, 1);
             }
             ["change", node, "voters", voters, "learners", learners] => {
                 let (voters, learners) = (list(voters)?, list(learners)?);
@@ -184,6 +184,13 @@ impl Script {
                 self.world.snapshot(number(node)?, Index(number(covered)?)),
                 "the sessions as of then are not known",
             )?,
+            ["snapshot", node, covered, "refused"] => ensure(
+                !self.world.snapshot(number(node)?, Index(number(covered)?)),
+                "the snapshot is marked",
+            )?,
+            ["install", node, peer] => {
+                ensure(self.world.install(number(node)?, number(peer)?), "the snapshot is not installed")?
+            }
             ["low-water", node, first] => self.world.raise_low_water(number(node)?, Index(number(first)?)),
             ["set", node, "age", d] => {
                 self.world.set_retention(number(node)?, number(d.trim_end_matches("ms"))?, 0)
@@ -484,9 +491,11 @@ macro_rules! transcripts {
 }
 
 transcripts! {
+    acknowledgement_waits_for_the_repair
     base_has_the_members_of_then
     base_is_installed
     base_keeps_what_is_committed
+    candidate_installs_a_snapshot
     check_quorum
     configuration_is_cut
     cut_and_reused_index
@@ -575,6 +584,7 @@ transcripts! {
     session_sequence_reused
     single_voter
     single_voter_finds_damage
+    snapshot_below_a_pending_low_water_mark
     stale_leader
     stale_round
     stalled_leader_leads_on
@@ -585,6 +595,7 @@ transcripts! {
     transfer
     transfer_is_aborted
     transfer_is_refused
+    transfer_waits_for_the_whole_log
     vote_before_reply
     vote_log_check
 }

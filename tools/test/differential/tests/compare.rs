@@ -6,9 +6,9 @@
 //! replicates, when entries commit, leaders that lose their quorum, restarts, leadership transfers, and the removal of
 //! a voter through a joint configuration.
 //!
-//! **Not compared**: messages that are lost, duplicated or reordered within an event (see the crate's
-//! `tests/it/random.rs` and `tests/it/model.rs`); timers, because nodes campaign on command; and features that raft-rs
-//! lacks: sessions, timestamps, log starts, damaged entries, stalled disks.
+//! **Not compared**: messages that are lost, duplicated or reordered within an event (see the consensus crate's
+//! `tests/it/model.rs`); timers, because nodes campaign on command; and features that raft-rs lacks: sessions,
+//! timestamps, log starts, damaged entries, stalled disks.
 
 #[path = "../../../../engine/consensus/tests/it/world/mod.rs"]
 mod world;

@@ -147,8 +147,8 @@ impl Summary {
     /// One in this many seeds may end undecided. With more, a campaign proves too little.
     pub(crate) const UNDECIDED_ONE_IN: u64 = 50;
     /// Faults that a campaign may miss. The driver injects its own misdirected writes, where the fault atlas allows.
-    /// Damage below the start of every other replica's log is rare here, but common in the random runs of the consensus
-    /// crate.
+    /// Damage below the start of every other replica's log is rare here, so the consensus crate's transcript
+    /// `damage_below_the_others_logs` arranges it.
     pub(crate) const FAULTS_NOT_DRAWN: &'static [&'static str] =
         &["misdirected write", "retention: a base makes a log whole"];
 

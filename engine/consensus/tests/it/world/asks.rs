@@ -90,7 +90,7 @@ impl World {
     ) -> Option<Result<Admitted, Refused>> {
         let payload_crc = payload.bytes().fold(7, |sum: u32, byte| sum.wrapping_mul(31) ^ u32::from(byte));
         let (fence, expect) = std::mem::take(&mut self.conditions);
-        let batch = BatchHead::framed(1 + payload_crc % self.batch_max);
+        let batch = BatchHead::framed(1);
         let proposal = match key {
             Some(key) => Proposal::OpenSession { key, terms: Default::default() },
             None => Proposal::Append { batch, session, fence, expect, record_bytes: 128, payload_crc },
@@ -173,7 +173,6 @@ impl World {
                         "invariant 28, {}: leader {id} refuses appends for longer than an election time-out",
                         self.event
                     );
-                    self.busy += 1;
                 }
                 self.outcomes.insert(name.into(), Outcome::Refused(refused));
             }

@@ -46,10 +46,6 @@ pub struct Checker {
     seen: BTreeMap<u64, ObservedMarks>,
     /// New configuration entries that are not checked yet.
     changes: Vec<Stored>,
-    pub elections: u64,
-    pub truncations: u64,
-    /// Elections of leaders in a joint configuration.
-    pub joint: u64,
     /// Whether a disk was rolled back. Before that, no replica can have lost confirmed entries.
     rolled_back: bool,
 }
@@ -71,9 +67,6 @@ impl Checker {
             acked: BTreeMap::new(),
             seen: (1..=voters + spares).map(|id| (id, ObservedMarks::default())).collect(),
             changes: Vec::new(),
-            elections: 0,
-            truncations: 0,
-            joint: 0,
             rolled_back: false,
         }
     }
@@ -107,12 +100,6 @@ impl Checker {
             led: seen.led,
             ..ObservedMarks::default()
         };
-    }
-
-    /// The last committed configuration.
-    pub(crate) fn committed_configuration(&self) -> Configuration {
-        let last = self.committed.values().rev().find_map(|(entry, _)| entry.reconfiguration());
-        last.map_or_else(|| self.initial.clone(), |change| change.configuration)
     }
 
     /// The configurations of a log, with their entries' indexes.
@@ -235,7 +222,6 @@ impl Checker {
 
     /// Checks a truncation that a node is about to make.
     pub fn truncate(&mut self, id: u64, keep: Position, disk: &Disk, event: &str) {
-        self.truncations += 1;
         let mark = self.seen[&id].high_water;
         assert!(
             keep.index >= mark,
@@ -371,8 +357,6 @@ impl Checker {
         let seen = self.seen.get_mut(&id).unwrap();
         if replica.is_leader() && seen.led < generation {
             seen.led = generation;
-            self.elections += 1;
-            self.joint += u64::from(replica.configuration().is_joint());
             self.leads(id, generation, disk, event);
             for (index, (entry, known_in)) in &self.committed {
                 let holds = disk.entry(*index) == Some(entry) || *known_in >= generation;

@@ -200,14 +200,6 @@ impl Disk {
         self.pending.len()
     }
 
-    /// The entries of the next step, if it has any.
-    pub fn next(&self) -> Option<&[Stored]> {
-        match self.pending.front() {
-            Some((_, DiskOp::Append(entries))) => Some(entries),
-            _ => None,
-        }
-    }
-
     /// The next step becomes durable; false if there is none.
     pub fn make_durable(&mut self) -> bool {
         let Some((ticket, op)) = self.pending.pop_front() else { return false };
@@ -263,12 +255,6 @@ impl Disk {
         let begins = self.pending.iter().any(|(_, op)| matches!(op, DiskOp::Base { keeps: false, .. }));
         let there = move |i: &u64| !begins && self.appended.get(at(*i)) == self.durable.get(at(*i));
         self.damaged.iter().copied().filter(there).map(Index)
-    }
-
-    /// Whether the bytes of any entry were lost and not rewritten, including removed entries. A restart learns nothing
-    /// about those.
-    pub fn lost_any(&self) -> bool {
-        !self.rotten.is_empty()
     }
 
     /// Destroys the bytes of a durable entry. Returns false if there is no such entry, or it is already damaged.

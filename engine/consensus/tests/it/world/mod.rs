@@ -28,9 +28,8 @@ use disk::{Disk, DiskOp, Stored};
 use show::show_no_transfer;
 use std::collections::BTreeMap;
 use tidelog_consensus::{
-    AssertingMessage, Config, Configuration, DamagedRange, Effects, Entries, FreeMessage, Input, LogOp,
-    LogOpKind, Member, Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Refused, RepairMessage,
-    Replica,
+    AssertingMessage, Config, Configuration, Effects, Entries, FreeMessage, Input, LogOp, LogOpKind, Member,
+    Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Refused, Replica,
 };
 use tidelog_types::{
     At, Clock, Control, EntryMeta, Fence, Generation, Index, Monotonic, NodeId, PartitionId, Position,
@@ -52,8 +51,6 @@ pub struct Node {
     saved: Option<Disk>,
     waiters: Vec<Waiter>,
     lives: u64,
-    /// The last generation in which the node asked all peers for its damaged entries.
-    inquired: Generation,
     /// The error of the node's wall clock.
     pub skew_ms: i64,
     /// The disk's state as the shard sees it.
@@ -97,43 +94,20 @@ pub struct World {
     pub outcomes: BTreeMap<String, Outcome>,
     /// Read requests: number to (least index to be reflected, answer).
     pub reads: BTreeMap<u64, (Index, Option<ReadOutcome>)>,
-    /// The number of reads served by non-leaders.
-    pub read_elsewhere: u64,
     /// Refusals that wait until they are definite, by node and number.
     refused: BTreeMap<(u64, u64), Refusal>,
     refusals: u64,
     /// The fence and the expected log end for the next proposed append.
     pub conditions: (Option<Fence>, Option<At>),
-    /// The most records of a batch. The payload decides their number, so a retry has the same.
-    pub batch_max: u32,
     /// The session expiry for nodes that start from now on.
     pub session_expiry: Duration,
     /// Most entries put into one append.
     pub fit_max: u64,
-    /// Whether an elected candidate automatically asks all peers for its damaged entries.
-    pub inquires: bool,
-    /// The number of truncations caused by denials.
-    pub decided: u64,
-    /// The number of vote requests after a leadership transfer.
-    pub by_transfer: u64,
-    /// The number of replicas that left the partition. `joined` counts those created on a node without one.
-    pub left: u64,
-    pub joined: u64,
-    /// The number of logs restarted after a base. `recovered` counts those repaired by a base.
-    pub begun: u64,
-    pub recovered: u64,
-    /// Snapshots of peers that were installed.
-    pub installed: u64,
-    /// A node whose disk loses nothing. With short logs, some node must know the removed entries' effects.
-    pub sound: Option<u64>,
     initial: Configuration,
-    /// The outcome of the last planned transfer that was asked for or aborted, and how many were aborted.
+    /// The outcome of the last planned transfer that was asked for or aborted.
     pub transferred: String,
-    pub aborted: u64,
     /// Leaders that refuse appends for the sake of a transfer: their generation, and the first such refusal.
     blocked: BTreeMap<u64, (Generation, Monotonic)>,
-    /// The number of appends refused because of a transfer.
-    pub busy: u64,
     seed: u64,
     /// The current event, for failure messages.
     pub event: String,
@@ -151,16 +125,11 @@ fn millis(d: Duration) -> u64 {
 
 impl World {
     pub fn new(voters: u64, seed: u64) -> World {
-        World::with_expiry(voters, seed, Duration::from_secs(3600))
-    }
-
-    /// Creates a world in which sessions expire after `session_expiry` without use.
-    pub fn with_expiry(voters: u64, seed: u64, session_expiry: Duration) -> World {
-        World::with_spares(voters, 0, seed, session_expiry)
+        World::with_spares(voters, 0, seed)
     }
 
     /// Creates a world with `spares` nodes that have no replica of the partition yet.
-    pub fn with_spares(voters: u64, spares: u64, seed: u64, session_expiry: Duration) -> World {
+    pub fn with_spares(voters: u64, spares: u64, seed: u64) -> World {
         let mut world = World {
             nodes: BTreeMap::new(),
             wire: Vec::new(),
@@ -168,27 +137,14 @@ impl World {
             checker: Checker::new(voters, spares),
             outcomes: BTreeMap::new(),
             reads: BTreeMap::new(),
-            read_elsewhere: 0,
             refused: BTreeMap::new(),
             refusals: 1 << 32,
             conditions: (None, None),
-            batch_max: 1,
-            session_expiry,
+            session_expiry: Duration::from_secs(3600),
             fit_max: u64::MAX,
-            inquires: false,
-            decided: 0,
-            by_transfer: 0,
-            left: 0,
-            joined: 0,
-            begun: 0,
-            recovered: 0,
-            installed: 0,
-            sound: None,
             initial: Configuration::new((1..=voters).map(NodeId).collect()),
             transferred: String::new(),
-            aborted: 0,
             blocked: BTreeMap::new(),
-            busy: 0,
             seed,
             event: String::new(),
             lease_promises: false,
@@ -201,7 +157,6 @@ impl World {
                 saved: None,
                 waiters: Vec::new(),
                 lives: 0,
-                inquired: Generation::ZERO,
                 skew_ms: 0,
                 health: tidelog_consensus::DiskState::default(),
                 initial_member: id <= voters,
@@ -221,11 +176,6 @@ impl World {
 
     pub fn node_mut(&mut self, id: u64) -> &mut Node {
         self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no node {id}"))
-    }
-
-    /// Whether its process runs, with or without a replica.
-    pub fn runs(&self, id: u64) -> bool {
-        self.node(id).runs()
     }
 
     pub fn is_up(&self, id: u64) -> bool {
@@ -386,7 +336,6 @@ impl World {
                 }
                 LogOpKind::LowWater { first } => DiskOp::LowWater(first),
                 LogOpKind::Base { start, keeps, snapshot, base } => {
-                    self.begun += u64::from(!keeps);
                     let prefix = self.checker.prefix(start);
                     if !keeps {
                         self.checker.replaced(id, &prefix, &node.disk, &self.event);
@@ -457,13 +406,11 @@ impl World {
                     "invariant 14, {}: read {request} at {index}, below {floor}",
                     self.event
                 );
-                self.read_elsewhere += u64::from(!node.replica().is_leader());
             }
             *answered = Some(answer);
         }
         if let Some(why) = effects.transfer_aborted {
             self.transferred = format!("aborted {}", show_no_transfer(&why));
-            self.aborted += 1;
         }
         if effects.deposed.is_some() {
             for waiter in node.waiters.drain(..) {
@@ -472,7 +419,6 @@ impl World {
         }
         if node.replica().status().removed {
             assert!(node.waiters.is_empty(), "a leader steps down before it leaves");
-            self.left += 1;
             return self.reset(id, None);
         }
         for to in asked_to_stand {
@@ -500,7 +446,6 @@ impl World {
         node.disk.reset(added);
         self.checker.reset(id, &node.disk);
         if added.is_some() {
-            self.joined += 1;
             self.start(id);
         }
     }
@@ -557,23 +502,12 @@ impl World {
                 self.wire.push(packet);
             }
         }
-        if self.inquires && replica.status().deciding && node.inquired < replica.generation() {
-            node.inquired = replica.generation();
-            if let Some(DamagedRange { first, last, generation }) = replica.repair_wanted(Index(1)) {
-                for to in replica.repair_sources() {
-                    let message = Body::Repair(RepairMessage::Fetch { generation, first, last });
-                    self.wire.push(packet(id, own, to, message, Vec::new()));
-                }
-            }
-        }
         let reported = node.disk.reported;
         let mut left = Vec::new();
         for (ticket, outgoing) in node.held.drain(..) {
             if ticket > reported {
                 left.push((ticket, outgoing));
             } else if replica.release(&outgoing.message) {
-                self.by_transfer +=
-                    u64::from(matches!(outgoing.message, AssertingMessage::Vote { by_transfer: true, .. }));
                 let message = Message::Asserting(outgoing.message).into();
                 let packet = packet(id, own, outgoing.to, message, Vec::new());
                 self.checker.sent(&packet, &node.disk, &self.event);

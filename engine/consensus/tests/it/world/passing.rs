@@ -2,7 +2,6 @@
 
 use super::{Packet, World, millis};
 use core::time::Duration;
-use tidelog_types::Index;
 
 impl World {
     /// Takes packets of `from -> to` off the wire; all, or only the `nth`.
@@ -37,17 +36,6 @@ impl World {
         panic!("{}: the world does not settle", self.event);
     }
 
-    /// Ticks every node whose deadline has passed.
-    pub fn tick_due(&mut self) {
-        for id in self.nodes.keys().copied().collect::<Vec<_>>() {
-            if self.is_up(id)
-                && self.replica(id).deadline_before(tidelog_types::Monotonic(u64::MAX)) <= self.now
-            {
-                self.tick(id);
-            }
-        }
-    }
-
     /// Time passes in small steps with a perfect network and perfect disks among `nodes`.
     pub fn run(&mut self, nodes: &[u64], d: Duration) {
         for round in 0..millis(d).max(1) {
@@ -58,9 +46,6 @@ impl World {
                     let at = usize::try_from(round / 5).unwrap() % others.len();
                     self.fetch(*id, others[at]);
                     self.fetch_base(*id, others[at]);
-                    if self.inquires && self.replica(*id).status().needs_snapshot {
-                        self.install(*id, others[at]);
-                    }
                 }
             }
             for id in nodes {
@@ -73,14 +58,5 @@ impl World {
             self.settle(nodes);
             self.wire.retain(|p| nodes.contains(&p.from) && nodes.contains(&p.to));
         }
-    }
-
-    /// Returns the last committed index that is durable and identical on every node of a world without spares.
-    pub fn on_all(&self) -> Index {
-        let logs = || self.nodes.values().map(|node| &node.disk.durable);
-        let shortest = logs().map(Vec::len).min().unwrap_or(0);
-        let Some(first) = logs().next() else { return Index::ZERO };
-        let same = (0..shortest).take_while(|at| logs().all(|log| log[*at] == first[*at])).count();
-        Index(same as u64).min(self.checker.committed_index())
     }
 }

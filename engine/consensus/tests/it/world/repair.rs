@@ -2,7 +2,7 @@
 
 use super::disk::Stored;
 use super::{Body, Packet, World, changes};
-use tidelog_consensus::{Base, DamagedRange, Entries, Input, LogOpKind, Member, RepairMessage};
+use tidelog_consensus::{Base, DamagedRange, Entries, Input, Member, RepairMessage};
 use tidelog_types::{EntryMeta, Index, NodeId, Position};
 
 impl World {
@@ -28,10 +28,9 @@ impl World {
             }
             RepairMessage::Base => {
                 let base = base.expect("it travels beside the message");
-                let taken = self.input(to, &[], |replica, clock, effects| {
+                self.input(to, &[], |replica, clock, effects| {
                     replica.handle(clock, Input::Base(base), effects)
                 });
-                self.recovered += u64::from(taken == Some(true));
             }
             RepairMessage::Fetch { generation, first, last } => {
                 let Some(replica) = &self.node(to).replica else { return };
@@ -72,7 +71,7 @@ impl World {
                 });
             }
             RepairMessage::Missing { generation, first, damaged, promised } => {
-                let truncated = self.input(to, &[], |replica, clock, effects| {
+                self.input(to, &[], |replica, clock, effects| {
                     if !damaged {
                         let entry = Position::new(first, generation);
                         replica.handle(
@@ -81,9 +80,7 @@ impl World {
                             effects,
                         );
                     }
-                    effects.append.iter().any(|op| matches!(op.kind, LogOpKind::Truncate { .. }))
                 });
-                self.decided += u64::from(truncated == Some(true));
             }
         }
     }
@@ -123,20 +120,6 @@ impl World {
         true
     }
 
-    /// Raises the low-water mark to the log start, whatever peers lack. Like a shard, it keeps entries that were never
-    /// read. Returns false if the mark cannot rise.
-    pub fn let_go(&mut self, id: u64) -> bool {
-        let replica = self.replica(id);
-        let unknown = replica.log().unknown_from(replica.marks().low_water);
-        let first =
-            unknown.map_or(replica.status().log_start, |unknown| unknown.min(replica.status().log_start));
-        let may = first > replica.marks().low_water && !replica.status().raising;
-        if may {
-            self.raise_low_water(id, first);
-        }
-        may
-    }
-
     /// Asks a peer for a base, if that would bring back something lost.
     pub fn fetch_base(&mut self, id: u64, peer: u64) -> bool {
         let replica = self.node(id).replica.as_ref();
@@ -157,7 +140,6 @@ impl World {
         let taken = self.input(id, &[], |replica, clock, effects| {
             replica.handle(clock, Input::Snapshot(NodeId(peer), &meta), effects)
         });
-        self.installed += u64::from(taken == Some(true));
         taken == Some(true)
     }
 
