@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::rot::RecordPart;
+use tidelog_net::ClientRequest;
 use tidelog_net::client::logs::LogChange;
 use tidelog_net::client::writes::{AppendOptions, Sequence, SessionKey, SessionRef};
 use tidelog_net::client::{Level, LogOptions};
@@ -188,9 +189,14 @@ fn recovery_skips_a_committed_entry_with_an_unknown_effect() {
                 append(s, if is_last { P0 } else { id }, 12);
                 strike(s, id, hit.position.index, RecordPart::Header);
                 cut_power(s);
+                s.pass(secs(10)); // the replicas ask each other for the entry first
                 recovery::give_up_records(s);
                 recovery::apply(s, []).unwrap();
-                // The checker of histories knows no recovery, so these appends bypass it.
+                // The checker of histories knows no recovery, so these requests bypass it.
+                let is_readable = |from: Offset| {
+                    let read = ClientRequest::read(id, from.., Level::Local).at(Target::Node(NodeId(1)));
+                    s.wait(s.client().request(read)).is_ok()
+                };
                 let append = || {
                     s.leader(id);
                     s.wait(s.client().partition(id).append("later")).unwrap()
@@ -201,12 +207,13 @@ fn recovery_skips_a_committed_entry_with_an_unknown_effect() {
                     s.pass(secs(10));
                     cut_power(s);
                     append();
-                    assert!(!is_readable(s, id, hit.offsets.start), "the corrupt record is never served");
-                    assert!(is_readable(s, id, Offset::ZERO) && is_readable(s, id, first.offsets.start));
-                    assert!(is_last || is_readable(s, id, hit.offsets.end), "later records are kept");
+                    assert!(!is_readable(hit.offsets.start), "the corrupt record is never served");
+                    assert!(is_readable(Offset::ZERO) && is_readable(first.offsets.start));
+                    assert!(is_last || is_readable(hit.offsets.end), "later records are kept");
                     assert_eq!(send(), Err(Error::Refused(RequestError::SessionExpired)));
                 }
-                trim_past(s, id, &first);
+                s.wait(s.client().partition(id).trim(first.offsets.end)).unwrap();
+                until_removed(s, id, &first);
                 cut_power(s);
                 until_corrupt_entries(s, id, 0);
             },
