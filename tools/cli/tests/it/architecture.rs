@@ -288,6 +288,16 @@ fn only_the_commands_that_measure_use_the_benchmark_library() {
 }
 
 #[test]
+fn no_crate_is_inside_another_crate() {
+    let files = text_files("");
+    let packages = files.iter().filter(|(_, content)| content.lines().any(|line| line == "[package]"));
+    let crates = Vec::from_iter(packages.filter_map(|(path, _)| path.strip_suffix("Cargo.toml")));
+    assert!(crates.len() > 20, "the crates are found: {crates:?}");
+    let is_nested = |inner: &&&str| crates.iter().any(|outer| *inner != outer && inner.starts_with(outer));
+    assert_eq!(Vec::from_iter(crates.iter().filter(is_nested)), Vec::<&&str>::new());
+}
+
+#[test]
 fn every_test_that_the_guarantees_cite_is_there() {
     let files = text_files("");
     let mut tests: BTreeSet<&str> = BTreeSet::new();
