@@ -620,7 +620,7 @@ fn a_key_is_explained() {
 }
 
 /// `docs/configuration.md` matches the table. To regenerate it, run
-/// `TIDELOG_WRITE_PAGES=1 cargo test -p tidelog-config`.
+/// `cargo xtask pages`.
 #[test]
 fn the_page_is_up_to_date() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");

@@ -308,26 +308,31 @@ fn search(bounds: Bounds, states: usize) {
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn elections_and_appends() {
     search(Bounds { waits: 2, appends: 1, ..Bounds::default() }, 5_000);
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn a_network_that_loses_doubles_and_reorders() {
     search(Bounds { waits: 1, appends: 1, lost: 1, doubled: 1, overtaking: 1, ..Bounds::default() }, 20_000);
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn crashes_and_slow_disks() {
     search(Bounds { waits: 1, appends: 1, crashes: 1, slow: 1, ..Bounds::default() }, 5_000);
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn a_member_leaves() {
     search(Bounds { waits: 1, appends: 1, changes: 1, ..Bounds::default() }, 5_000);
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn a_leadership_is_handed_over() {
     search(Bounds { waits: 1, appends: 1, transfers: 1, ..Bounds::default() }, 5_000);
 }

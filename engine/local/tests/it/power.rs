@@ -1,6 +1,6 @@
 //! Power cuts at every operation that changes the disk: before it, after it, and with any of its sectors written.
 //!
-//! The first tier makes every fifth of these cuts. With `TIDELOG_TEST_ROUNDS`, as in `.ci/long`, all are made.
+//! CI makes every fifth of these cuts. With `TIDELOG_TEST_ROUNDS`, as in `.ci/long`, all are made.
 
 use crate::rig::{NODE, Rig, Step, noise, seeds};
 use std::time::Duration;
@@ -50,6 +50,7 @@ fn cut_everywhere(seed: u64, script: impl Fn(&mut Rig)) -> usize {
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn a_power_cut_at_any_operation_leaves_a_prefix_of_whole_writes() {
     for seed in seeds(1) {
         assert!(cut_everywhere(seed, |rig| rig.work(30)) > 0);

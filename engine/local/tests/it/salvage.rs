@@ -171,6 +171,7 @@ fn a_salvage_does_not_take_an_entry_that_was_cut_off_for_its_successor() {
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn a_log_is_salvaged_whichever_file_is_missing_cut_or_overwritten() {
     for (seed, is_closed) in seeds(1).flat_map(|seed| [(seed, true), (seed, false)]) {
         let mut rig = Rig::opened(seed);

@@ -173,6 +173,7 @@ fn every_crash_point_of_a_script() {
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn every_crash_point_of_a_script_and_of_its_recovery() {
     exhaust(&tiny(), script, 1, true);
 }
@@ -183,6 +184,7 @@ fn every_crash_point_of_rolling() {
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn every_crash_point_of_rolling_into_allocated_segments() {
     exhaust(&common::allocating(), rolling_script, 1, false);
     // The first segments get zeros, and those after the first roll do not.

@@ -100,6 +100,7 @@ fn outcome(rig: &mut Rig, what: &str) -> Outcome {
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn flipped_bits_are_named_and_healed() {
     let mut rig = closed_wal(3);
     let list = batches(&mut rig);

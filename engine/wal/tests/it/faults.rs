@@ -26,6 +26,7 @@ fn script(rig: &mut Rig) {
 /// Every operation fails once, in each way. The WAL fails or does not open. Reopened in the same process or after a
 /// power loss, it has everything that was acknowledged.
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn a_fault_at_every_operation() {
     fail_each_operation(&tiny());
     fail_each_operation(&allocating());

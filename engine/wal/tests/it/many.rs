@@ -37,6 +37,7 @@ fn stream(rig: &mut Rig, entries: u64) {
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn ten_thousand_partitions() {
     let options = Options {
         segment_bytes: 8 << 20,

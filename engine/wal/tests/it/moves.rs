@@ -133,6 +133,7 @@ fn the_later_copy_counts() {
 /// Crashes at every operation of writing copies, with every subset of a batch's sectors. Afterwards there are one or
 /// two copies, the log is the same, and copying still works.
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn every_crash_point_of_putting_copies() {
     let prepared = || {
         let mut rig = Rig::opened(3, whole());

@@ -618,6 +618,7 @@ fn a_disk_without_any_room_is_freed_through_its_spares() {
 
 /// Appends, truncations, trims and deletions meet passes of every trigger, and power cuts.
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn random_lives_with_passes() {
     let mut passes = 0;
     for seed in seeds(24) {

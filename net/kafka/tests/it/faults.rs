@@ -96,6 +96,7 @@ async fn consume(net: &Network, ledger: &Ledger, id: &mut String) -> Option<()> 
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn every_acknowledged_record_is_consumed_once_and_no_commit_goes_back() {
     for seed in 0..3 * rounds() {
         let (mut rig, mut random, ledger) = (

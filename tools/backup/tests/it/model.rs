@@ -1,5 +1,5 @@
 //! Appends, trims, deletions, backups, prunes and kills at random, over a [`Bucket`]. After each step, every listed backup must
-//! restore to the model's records. Each of `TIDELOG_TEST_ROUNDS` has four seeds. The first tier runs a quarter of a round.
+//! restore to the model's records. Each of `TIDELOG_TEST_ROUNDS` has four seeds. CI runs a quarter of a round.
 
 use crate::bucket::Bucket;
 use crate::rig::*;
@@ -162,6 +162,7 @@ fn check(
 }
 
 #[test]
+#[ignore = "a search: `cargo xtask sim` runs it"]
 fn every_listed_backup_restores_to_the_records_of_the_model() {
     let seeds = std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |rounds| 4 * rounds.parse::<u64>().unwrap());
     let counts = Vec::from_iter((0..seeds).inspect(|seed| println!("seed {seed}")).map(run));

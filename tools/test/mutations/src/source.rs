@@ -204,7 +204,7 @@ mod tests {
         let (path, _) = source.find(&edit("", "g();")).unwrap();
         assert!(source.is_product_line(path, 3) && !source.is_product_line(path, 8));
         assert!(!source.is_product_line(Path::new("net/server/tests/a.rs"), 1));
-        assert_eq!(source.package_of_test("t").unwrap(), Path::new("net"));
+        assert_eq!(source.package_of_test("t").unwrap(), Path::new("net/server"));
         assert!(source.package_of_test("f").is_err());
     }
 }
