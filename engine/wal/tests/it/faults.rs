@@ -27,7 +27,7 @@ fn script(rig: &mut Rig) {
 /// power loss, it has everything that was acknowledged.
 #[test]
 #[ignore = "a search: `cargo xtask sim` runs it"]
-fn a_fault_at_every_operation() {
+fn wal_survives_a_fault_at_every_operation() {
     fail_each_operation(&tiny());
     fail_each_operation(&allocating());
 }
