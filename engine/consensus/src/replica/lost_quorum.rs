@@ -188,7 +188,6 @@ impl Replica {
     fn can_skip_corrupt_entries(&self) -> bool {
         let last = self.log.last().index;
         !self.environment.has_state_machine
-            && !self.log.has_forgotten()
             && self.log.configurations().unknown_from(Index(1)).is_none()
             && (self.log.sessions().covered_to()..=self.tickets.index()).contains(&last)
     }

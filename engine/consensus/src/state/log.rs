@@ -24,7 +24,7 @@ use crate::state::sessions::{SessionFault, Sessions};
 use crate::state::snapshot_meta::SnapshotMeta;
 use core::time::Duration;
 use std::sync::Arc;
-use tidelog_types::limits::RECORDS_MAX;
+use tidelog_types::limits::KAFKA_RECORDS_MAX;
 use tidelog_types::memory::{LazyBox, Prefetch};
 use tidelog_types::{
     EntryMeta, Fence, Generation, Index, Monotonic, Offset, Position, RecordKind, ReplicatedMs, ResourceId,
@@ -631,8 +631,12 @@ impl Log {
         // If the log ends with unknown entries, their records may have any offsets. None of those is used again.
         let last = self.last().index;
         let (known, end) = self.ends.known_up_to(last);
-        self.ends.note(last, end.plus((last.0 - known.0).saturating_mul(RECORDS_MAX.into())));
-        self.sessions.skip_unknown();
+        self.ends.note(last, end.plus((last.0 - known.0).saturating_mul(KAFKA_RECORDS_MAX.into())));
+        // An unknown entry may be the trim that allowed the removal of the first entries.
+        if self.base().index > self.snapshot.index {
+            self.starts.raise(self.base().index.next());
+        }
+        self.sessions.skip_unknown(self.high_water);
         self.commit(self.high_water);
     }
 

@@ -154,7 +154,7 @@ pub struct PartitionPlan {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub loses_state: bool,
     /// Whether the chosen replica continues as if its corrupt committed entries had no effect. Their records are lost, and
-    /// so is any fencing token, cursor, seal or trim in them. Sessions that were open at the time expire.
+    /// so is any fencing token, cursor, seal, trim or setting in them. Sessions that they may have used expire.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub skips_corrupt_entries: bool,
     /// The first damaged entry of the newest log that has one, if the partition has no leader.
@@ -316,8 +316,13 @@ impl PartitionPlan {
         };
         // A state machine cannot skip an entry, and its state would be wrong if a log-only replica did.
         let has_state = replicas.iter().any(|(_, p)| p.applied.is_some() || p.lacks_state);
-        let skipping = replicas.iter().max_by_key(|(_, p)| (end(p), std::cmp::Reverse(p.damaged))).copied();
-        let skipping = skipping.filter(|_| outcome == RecoveryOutlook::Damaged && !has_state);
+        // No replica can catch up across a corrupt entry, so all must have the same entries already.
+        let are_equal =
+            replicas.windows(2).all(|it| (end(it[0].1), it[0].1.damaged) == (end(it[1].1), it[1].1.damaged));
+        let skipping = replicas
+            .first()
+            .copied()
+            .filter(|_| outcome == RecoveryOutlook::Damaged && are_equal && !has_state);
         let kept =
             leader.or(skipping).map(|(_, p)| end(p)).or_else(|| keeps(best?.1)).unwrap_or(Position::ZERO);
         let damaged = replicas.iter().filter(|(_, p)| leader.is_none() && p.damage.is_some());
@@ -452,6 +457,7 @@ impl RecoveryPlan {
             facts.extend([p.partition, p.silent.len() as u64].iter().chain(&p.silent));
             if p.continues_alone() {
                 facts.extend([p.node.unwrap_or(0), p.kept_to, p.kept_to_generation, p.committed_to]);
+                facts.extend(p.damaged.as_ref().filter(|_| p.skips_corrupt_entries).map(|entry| entry.index));
                 facts.extend(p.given_up.map_or([0; 2], |entries| [entries.first, entries.last]));
             }
         }

@@ -147,6 +147,8 @@ fn the_newest_whole_log_goes_on() {
         let found = found_among(&[damaged]);
         assert_eq!((found.continues_alone(), found.kept_to), (skips, if skips { 95 } else { 0 }));
     }
+    assert!(found_among(&[damaged.clone(), node(2, Follower, (3, 95), 95, 1)]).skips_corrupt_entries);
+    assert!(!found_among(&[damaged.clone(), node(2, Follower, (3, 94), 94, 1)]).skips_corrupt_entries);
     let mut only = damaged.clone();
     (only.partitions[0].voters, only.partitions[0].leaderless) = (ids(&[3]), false);
     assert_eq!(look(&[only]).0, RecoveryOutlook::Damaged, "a single node does not wait for an election");

@@ -180,12 +180,21 @@ impl Sessions {
         true
     }
 
-    /// Treats all unknown entries as if they had no effect. They may have used any session that was open at the time, so
-    /// those sessions are dropped: a retry is then rejected, and never appended twice.
-    pub(crate) fn skip_unknown(&mut self) {
+    /// Treats all unknown entries as if they had no effect. Each session that they may have used is dropped, so that its
+    /// retries are rejected instead of being appended twice.
+    pub(crate) fn skip_unknown(&mut self, high_water: Index) {
         let unknown = core::mem::take(&mut self.unknown);
-        self.sessions.retain(|id, _| unknown.first_from(Index(id.0)).is_none());
+        self.sessions.retain(|id, session| {
+            // A later request without a gap in the sequence numbers proves that the session was not used.
+            let last_known = session.last_request().unwrap_or(Index(id.0));
+            let stays = session.is_dense() && unknown.first_from(last_known).is_none();
+            if !stays {
+                self.keys.retire(session);
+            }
+            stays
+        });
         self.find_keys();
+        self.trim(high_water);
     }
 
     /// Applies the usual limits, once every entry is known.

@@ -463,8 +463,13 @@ fn outcome_text(p: &PartitionPlan) -> String {
         ),
         RecoveryOutlook::Damaged if p.skips_corrupt_entries => {
             let mut text = format!(
-                "committed entries are corrupt on every replica{damaged}. Node {node} can continue by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt entries, and any fencing token, cursor, seal or trim in them. Sessions that were open at the time expire"
+                "committed entries are corrupt on every replica that answers{damaged}. Node {node} can continue by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt entries, and any fencing token, cursor, seal, trim or setting in them. Sessions that they may have used expire"
             );
+            if !p.missing.is_empty() {
+                text += &format!(
+                    "\n  the nodes {missing} may have intact copies and later records: start them instead, if you can"
+                );
+            }
             if !p.silent.is_empty() {
                 text +=
                     &format!("\n  first the nodes {} must answer or be named with --lost", names(&p.silent));
@@ -472,7 +477,7 @@ fn outcome_text(p: &PartitionPlan) -> String {
             text
         }
         RecoveryOutlook::Damaged => format!(
-            "every log that is left has lost committed entries{damaged}. A state machine cannot skip them. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
+            "every log that is left has lost committed entries{damaged}. They cannot be skipped, because a state machine needs them or the logs differ. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
         ),
         RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable => {
             let sure = *kept_to.min(committed_to);

@@ -221,6 +221,31 @@ fn recovery_skips_a_committed_entry_with_an_unknown_effect() {
     }
 }
 
+/// Regression: the node had removed the entry, but no checkpoint had saved the recovery, and a second one was rejected.
+#[test]
+fn skipped_entry_is_no_dead_end_after_a_trim_and_an_immediate_crash() {
+    let shape = |profile: &mut Profile| (profile.nodes, profile.replication) = (vec![1], 1);
+    scenario_with(shape, |s| {
+        let create = |name| s.wait(s.client().handle.cluster().create_log(name, LogOptions::until_trimmed()));
+        let [id, other] = ["wal", "other"].map(|name| create(name).unwrap().partition(0).id());
+        // The corruption of the other log delays the checkpoint.
+        let [hit, other_hit] = [id, other].map(|id| append(s, id, 5));
+        append(s, other, 12);
+        corrupt(s, id, hit.position.index, RecordPart::Header);
+        strike(s, other, other_hit.position.index, RecordPart::Payload);
+        cut_power(s);
+        recovery::give_up_records(s);
+        recovery::apply(s, []).unwrap();
+        s.wait(s.client().partition(id).trim(hit.offsets.end)).unwrap();
+        until_removed(s, id, &hit);
+        cut_power(s);
+        assert!(s.replica(1, id).is_none_or(|it| !it.is_leader()), "no checkpoint has saved the recovery");
+        recovery::apply(s, []).unwrap();
+        s.leader(id);
+        s.wait(s.client().partition(id).append("later")).unwrap();
+    });
+}
+
 #[test]
 fn state_machine_outlives_a_corrupt_record_that_it_has_applied() {
     for on_disk in [0, 4] {
