@@ -35,10 +35,7 @@ const TASKS: &[Task] = &[
         "long [MINUTES [STEP...]]",
         "Run the long searches, chaos tests and packaging checks (needs root)",
     ),
-    script(
-        "sim [FILTER...]",
-        "Run the randomised searches and the model checker that `cargo test` leaves out",
-    ),
+    script("sim [FILTER...]", "Run the simulator's scenarios and the searches that `cargo test` leaves out"),
     script("seeds [OPTIONS]", "Run the cluster simulator, for example with --seed 7 --log"),
     script("features", "Test the optional features: S3, encrypted backups and the screen of `top`"),
     script("system [FILTER...]", "Run the tests with real processes and disks (needs root)"),

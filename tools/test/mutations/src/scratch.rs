@@ -37,7 +37,15 @@ pub(crate) fn build(folder: &Path, source: &Source, bugs: &[Bug]) -> Result<Prog
         packages.insert(source.package_of_test(test)?);
     }
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
-    cargo.current_dir(&tree).args(["build", "--locked", "--message-format=json", "--tests", "--bin", RUNNER]);
+    cargo.current_dir(&tree).args([
+        "build",
+        "--locked",
+        "--message-format=json",
+        "--features=tidelog-simulator/enabled",
+        "--tests",
+        "--bin",
+        RUNNER,
+    ]);
     cargo.arg("--target-dir").arg(folder.join("target"));
     for package in packages {
         let manifest: toml::Table = toml::from_slice(&source.files[&package.join("Cargo.toml")])?;

@@ -87,7 +87,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "a search: `cargo xtask sim` runs it"]
     fn a_campaign_that_never_sees_a_fault_fails() {
         let report = run_seed(&SimOptions { seed: 1, seconds: 1, ..SimOptions::default() });
         assert_ne!(report.outcome, Outcome::Failed, "{:?}", report.failure);

@@ -236,7 +236,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "a search: `cargo xtask sim` runs it"]
     fn a_seed_is_the_same_run_again_and_in_another_process() {
         const IS_CHILD: &str = "TIDELOG_TEST_CHILD";
         if std::env::var_os(IS_CHILD).is_some() {

@@ -172,7 +172,6 @@ mod tests {
 
     /// Regression: the moves waited for as long as the disk hung, and kept their partitions from moving elsewhere.
     #[test]
-    #[ignore = "a search: `cargo xtask sim` runs it"]
     fn moves_to_a_disk_that_hangs_are_taken_back() {
         let mut run = with_an_empty_node(71, 2);
         run.world.hang_disk(4, std::time::Duration::from_secs(600));
@@ -190,7 +189,6 @@ mod tests {
 
     /// A node that joins the core gets its share of the partitions, and a drained one gives everything away.
     #[test]
-    #[ignore = "a search: `cargo xtask sim` runs it"]
     fn partitions_follow_the_nodes() {
         for seed in 61..64 {
             let shape = |profile: &mut crate::profile::Profile| {
@@ -236,7 +234,6 @@ mod tests {
 
     /// Regression: a replica that was about to move to another node got leaderships until it moved.
     #[test]
-    #[ignore = "a search: `cargo xtask sim` runs it"]
     fn a_replica_that_moves_away_gets_no_leadership() {
         let mut run = with_an_empty_node(65, 6);
         // Leaderships spread from now on, and node 3 comes back last. The moves wait for node 4.

@@ -232,7 +232,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "a search: `cargo xtask sim` runs it"]
     fn the_others_outlive_a_member_that_lies() {
         let (mut channels, mut frames, mut again) = (0, 0, 0);
         for seed in 41..44 {
@@ -269,7 +268,6 @@ mod tests {
     /// Regression: a node without a replica of the partition always named the partition's first replica, and clients
     /// went back and forth between the two.
     #[test]
-    #[ignore = "a search: `cargo xtask sim` runs it"]
     fn a_node_that_is_down_is_named_to_no_client() {
         let mut run = Run::calmed(45, |profile| {
             profile.nodes = vec![1, 2, 3, 4, 5];

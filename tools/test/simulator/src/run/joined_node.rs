@@ -22,7 +22,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "a search: `cargo xtask sim` runs it"]
     fn a_node_that_was_no_founder_gets_its_share() {
         for seed in 51..55 {
             let mut run =

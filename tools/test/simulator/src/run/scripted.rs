@@ -220,7 +220,6 @@ fn followers(leader: u64) -> (u64, u64) {
 }
 
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
 fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
     let (mut stage, (timeout, before, old, one, other, lost)) = ScriptedRun::such_that(11..31, |stage| {
         let timeout = u64::try_from(stage.run.profile.election_timeout.as_millis()).unwrap();
@@ -288,7 +287,6 @@ fn a_tail_that_nobody_else_has_is_cut_when_all_others_deny_it() {
 }
 
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
 fn a_committed_tail_waits_for_whoever_has_it() {
     let (mut stage, (timeout, old, with, without, lost)) = ScriptedRun::such_that(12..32, |stage| {
         let timeout = u64::try_from(stage.run.profile.election_timeout.as_millis()).unwrap();
@@ -525,7 +523,6 @@ fn a_state_machine_that_was_left_behind_gets_a_snapshot() {
 /// Nobody is behind, so nothing has to be kept for followers: a disk of the size that the configuration asks
 /// for is enough for ever.
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
 fn entries_for_followers_give_way_on_a_small_disk() {
     let mut stage = ScriptedRun::with(7, Profile::use_small_disks);
     let disk = stage.run.profile.disk_bytes.unwrap();
@@ -544,7 +541,6 @@ fn entries_for_followers_give_way_on_a_small_disk() {
 /// A follower's disk fills up while it is behind, and only then retention is set. The log start lies behind
 /// more entries than one message carries.
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
 fn a_replica_that_filled_up_while_it_was_behind_receives_the_log_start() {
     let mut stage =
         ScriptedRun::with(7, |profile| (profile.payload_min, profile.log_bytes_target) = (16 << 10, 0));

@@ -64,7 +64,6 @@ fn appending_to_all(s: &Scenario, pause: Duration) -> Load<Result<Appended, Erro
 /// Two drives are lost one after the other, the core leader's first. The seed decides how. The checkers find a lost record,
 /// and two voters on one host.
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
 fn failed_wiped_and_rolled_back_drives_are_healed() {
     scenario_with(two_drives(3), |s| {
         admit_later_nodes(s);

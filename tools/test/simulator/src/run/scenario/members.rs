@@ -408,7 +408,6 @@ fn the_status_names_the_way_out_of_a_move_and_of_a_replacement_that_wait() {
 /// Regression: replicas were replaced one after the other. The goal is 1,000 in 15 seconds; the checkers are too slow
 /// for so many.
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
 fn two_hundred_small_partitions_have_all_their_copies_again_within_two_seconds() {
     scenario_with(of_partitions(200), |s| {
         empty(s, 3);

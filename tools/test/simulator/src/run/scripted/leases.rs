@@ -43,7 +43,6 @@ fn read_from_a_lost_leader(seed: u64, wrong_ppm: i64, declared: u32) -> Vec<u8> 
 }
 
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
 fn leases_end_before_another_leader_is_elected_if_clocks_are_as_good_as_declared() {
     for seed in 1..=3 * rounds() {
         let broken = read_from_a_lost_leader(seed, 100_000, 100_000);
@@ -53,7 +52,6 @@ fn leases_end_before_another_leader_is_elected_if_clocks_are_as_good_as_declared
 
 /// Without this, the test above would prove nothing.
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
 fn clocks_that_are_worse_than_declared_lead_to_stale_reads() {
     let mut broken = Vec::new();
     // Whether a client asks the old leader in the right moment is a matter of luck.

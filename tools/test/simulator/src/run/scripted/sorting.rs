@@ -33,7 +33,6 @@ fn peers_repair_old_files_that_are_damaged_or_missing() {
 }
 
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
 fn a_wal_that_is_sorted_stays_small() {
     for seed in 1..=rounds() {
         let mut stage = sorting(seed);

@@ -58,7 +58,6 @@ fn lose_the_installation(stage: &mut ScriptedRun, behind: u64) -> [(u64, u64); 2
 }
 
 #[test]
-#[ignore = "a search: `cargo xtask sim` runs it"]
 fn a_state_on_disk_is_sent_without_a_copy_and_the_receiver_keeps_none() {
     let mut stage = on_disk();
     let (node, _) = followers(stage.leader());
