@@ -70,9 +70,6 @@ pub(crate) fn warn_if_unoptimised() {
 }
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
-    if matches!(command, Command::Workload(_) | Command::Suite(_)) {
-        warn_if_unoptimised();
-    }
     match command {
         Command::Workload(workload) => workload.run(),
         Command::Suite(args) => suite::run(&args),

@@ -396,6 +396,7 @@ impl Workload {
         } else if common.quiet {
             self.measure(&Silent)
         } else {
+            super::warn_if_unoptimised();
             self.measure(&Bar::new())
         }?;
         let results = Results::new(reports);
