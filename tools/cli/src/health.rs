@@ -275,6 +275,11 @@ fn describe(all: usize, known: &[&PartitionHealth<'_>], state: &str) -> (BTreeSe
     (missing, text)
 }
 
+/// Whether uncommitted entries are torn or corrupt, so that the replica cannot acknowledge later ones.
+fn has_torn_end(replica: &PartitionStatus) -> bool {
+    replica.damage.as_ref().is_some_and(|first| first.generation_before.is_some())
+}
+
 fn not_working(partitions: &[&PartitionHealth<'_>]) -> BTreeSet<NodeId> {
     partitions.iter().flat_map(|it| it.voters().filter(|node| !it.working.contains(node))).collect()
 }
@@ -356,7 +361,7 @@ impl<'a> ClusterView<'a> {
             |status: &PartitionStatus| (status.role == ReplicaRole::Leader, status.generation, status.last);
         let unfit = BTreeSet::from_iter(
             view.replicas()
-                .filter(|(_, it)| it.damaged > 0 && it.damage.is_some() || it.excluded)
+                .filter(|(_, it)| it.damaged > 0 && has_torn_end(it) || it.excluded)
                 .map(|(node, it)| (node, it.partition)),
         );
         let damaged = BTreeSet::from_iter(
@@ -536,9 +541,7 @@ impl<'a> ClusterView<'a> {
             }
             // A torn write is no reason to suspect the disk.
             let is_torn = |known: &Finding| known.kind == "torn_entries" && known.nodes.contains(&node);
-            let is_corrupt = |it: &PartitionStatus| {
-                it.damaged > 0 && it.damage.as_ref().is_none_or(|first| first.generation_before.is_none())
-            };
+            let is_corrupt = |it: &PartitionStatus| it.damaged > 0 && !has_torn_end(it);
             if *kind == SymptomKind::Damage
                 && findings.iter().any(is_torn)
                 && !self.up[&node].partitions.iter().any(is_corrupt)
