@@ -32,15 +32,16 @@
 //! nor learn a generation from it.
 
 use super::election::Votes;
+use super::leader::NewEntry;
 use super::{Replica, RoleState};
 use crate::codec::NUMBER_MAX;
-use crate::effects::{Effects, Outgoing};
+use crate::effects::{Effects, LogOpKind, Outgoing};
 use crate::membership::{Member, Reconfiguration};
 use crate::message::{FreeMessage, Message};
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_types::limits::LEARNERS_MAX;
-use tidelog_types::{Clock, Generation, Index, NodeId, Position, is_before_recovery};
+use tidelog_types::{Clock, Control, CursorName, Generation, Index, NodeId, Position, is_before_recovery};
 
 /// The number of generations that a recovery skips, so that the lost replicas cannot catch up by their own elections.
 pub const GENERATIONS_LEFT_OUT: u64 = Generation::ERA;
@@ -48,6 +49,9 @@ pub const GENERATIONS_LEFT_OUT: u64 = Generation::ERA;
 /// The number of election timeouts for which a chosen replica with a torn end waits for the next step of its recovery,
 /// before it campaigns again.
 const PREPARED_TIMEOUTS: u32 = 10;
+
+/// The name of the cursor that a recovery sets when it skips entries.
+const RECOVERY_CURSOR: &str = "tidelog-recovery";
 
 /// The reason why a replica refuses a recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -176,7 +180,6 @@ impl Replica {
             }
             if skips_entries {
                 self.commit(end.index, effects);
-                self.log.skip_unknown();
             }
             self.state = RoleState::Recovering(self.hard_state_ticket, kept.to_vec());
             self.await_leader(clock);
@@ -195,6 +198,10 @@ impl Replica {
     /// Becomes the only voter and the leader, once the recovery's hard state is durable.
     pub(super) fn lead_alone(&mut self, clock: Clock, kept: &[NodeId], effects: &mut Effects) {
         tidelog_types::Branch::MajorityRecovered.mark();
+        let skips_entries = self.log.first_unusable().is_some();
+        if skips_entries {
+            self.log.skip_unknown();
+        }
         let node = self.config.node;
         let at = Position::new(self.log.last().index.next(), self.generation);
         let configuration = self.configuration().recovered(at, node, kept);
@@ -208,6 +215,19 @@ impl Replica {
         let replaces = self.log.configured_at();
         let content = Reconfiguration { replaces, configuration, recovers: true };
         self.enter(clock, content, effects);
+        if skips_entries {
+            self.protect_records(clock, effects);
+        }
+    }
+
+    /// Sets a cursor at the start of the log, which the operator deletes. A skipped entry may have set a cursor, and
+    /// retention would otherwise remove the records that it protected at once.
+    fn protect_records(&mut self, clock: Clock, effects: &mut Effects) {
+        let name: CursorName = RECOVERY_CURSOR.parse().expect("the name is valid");
+        let offset = Some(self.log.newest_state().start());
+        let cursor = Control::Cursor { name: name.pack(), offset, expiry_ms: 0, token: 0 };
+        let entry = self.extend(clock, NewEntry::of(cursor));
+        self.order(LogOpKind::Make(Box::new(entry)), effects);
     }
 
     /// Whether a message comes from a replica that a recovery has dropped. That replica must not learn the generation,

@@ -523,6 +523,7 @@ impl PartitionReplica {
             );
             self.machine_driver().advance(cx);
             self.transfers.poll(cx, &self.replica);
+            recovery::RecoveryHandler::of(&mut self.replica).save_skipped_entries(cx);
         }
     }
 

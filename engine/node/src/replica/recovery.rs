@@ -73,6 +73,18 @@ impl<'a> RecoveryHandler<'a> {
         cx.respond(origin, answer);
     }
 
+    /// Requests a checkpoint if this replica has just begun to lead by a recovery, and has corrupt entries. Only a
+    /// checkpoint records that they were skipped. After a crash before it, the operator repeats the recovery.
+    pub(super) fn save_skipped_entries(&self, cx: &mut Context<'_>) {
+        let log = self.replica.log();
+        let has_recovered =
+            self.replica.is_leader() && log.configured_at().generation == self.replica.generation();
+        if has_recovered && log.is_damaged() {
+            cx.wal.request_checkpoint();
+            cx.outbox.damage_accepted(self.id);
+        }
+    }
+
     /// Handles an operator's request to continue with this replica as the only voter. Returns whether it is accepted.
     pub(super) fn recover_alone(
         &mut self,
@@ -88,9 +100,6 @@ impl<'a> RecoveryHandler<'a> {
             Ok(position) => {
                 if let Some(first) = skipped {
                     tracing::warn!(partition = %self.id, %first, "corrupt entries are skipped at an operator's request");
-                    // Only a checkpoint records this. After a crash before it, the operator repeats the recovery.
-                    cx.wal.request_checkpoint();
-                    cx.outbox.damage_accepted(self.id);
                 }
                 tracing::warn!(partition = %self.id, entry = %position.index, "the majority is lost, as an operator says: the partition goes on with this node as its only voter");
                 cx.respond(origin, Ok(Reply::Admin(AdminReply::Reconfigured { position })));

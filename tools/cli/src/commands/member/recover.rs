@@ -463,7 +463,7 @@ fn outcome_text(p: &PartitionPlan) -> String {
         ),
         RecoveryOutlook::Damaged if p.skips_corrupt_entries => {
             let mut text = format!(
-                "committed entries are corrupt on every replica that answers{damaged}. Node {node} can continue by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt entries, and any fencing token, cursor, seal, trim or setting in them. Sessions that they may have used expire"
+                "committed entries are corrupt on every replica that answers{damaged}. Node {node} can continue by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt entries, and any fencing token, cursor, seal, trim or setting in them. Sessions that they may have used expire\n  afterwards: the new cursor `tidelog-recovery` stops trims and retention until you delete it. Backups of this log fail until it is trimmed past the corrupt entries"
             );
             if !p.missing.is_empty() {
                 text += &format!(

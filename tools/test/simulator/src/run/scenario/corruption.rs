@@ -212,6 +212,7 @@ fn recovery_skips_a_committed_entry_with_an_unknown_effect() {
                     assert!(is_last || is_readable(hit.offsets.end), "later records are kept");
                     assert_eq!(send(), Err(Error::Refused(RequestError::SessionExpired)));
                 }
+                s.wait(s.client().partition(id).delete_cursor("tidelog-recovery")).unwrap();
                 s.wait(s.client().partition(id).trim(first.offsets.end)).unwrap();
                 until_removed(s, id, &first);
                 cut_power(s);
@@ -236,6 +237,7 @@ fn skipped_entry_is_no_dead_end_after_a_trim_and_an_immediate_crash() {
         cut_power(s);
         recovery::give_up_records(s);
         recovery::apply(s, []).unwrap();
+        s.wait(s.client().partition(id).delete_cursor("tidelog-recovery")).unwrap();
         s.wait(s.client().partition(id).trim(hit.offsets.end)).unwrap();
         until_removed(s, id, &hit);
         cut_power(s);
@@ -244,6 +246,31 @@ fn skipped_entry_is_no_dead_end_after_a_trim_and_an_immediate_crash() {
         s.leader(id);
         s.wait(s.client().partition(id).append("later")).unwrap();
     });
+}
+
+/// Regression: retention removed the records within a second of the recovery.
+#[test]
+fn records_survive_the_loss_of_the_cursor_that_protected_them() {
+    on_one_and_three_nodes(
+        |_| {},
+        |s, id| {
+            let index = append(s, id, 5).position.index.next();
+            s.wait(s.client().partition(id).set_cursor("reader", Offset::ZERO)).unwrap();
+            let short = LogChange::new().retention_age(Some(secs(1)));
+            s.wait(s.client().handle.cluster().alter_log("wal", short)).unwrap();
+            corrupt(s, id, index, RecordPart::Header);
+            cut_power(s);
+            s.pass(secs(10));
+            recovery::give_up_records(s);
+            recovery::apply(s, []).unwrap();
+            let start = || s.replica(s.leader(id), id).expect("it leads").state().start();
+            s.pass(secs(10));
+            assert_eq!(start(), Offset::ZERO);
+            s.wait(s.client().partition(id).delete_cursor("tidelog-recovery")).unwrap();
+            s.pass(secs(10));
+            assert!(start() > Offset::ZERO, "retention resumes");
+        },
+    );
 }
 
 #[test]
