@@ -169,7 +169,9 @@ class Run:
         lines = f'read --log {NAME}', f'cursor list --log {NAME}', 'core list', 'lease list', 'acl list', 'partition list', 'log list'
         state = {line: await self.done(line) for line in lines}
         state['entries'] = max(it['last'] for node in await self.done('status') for it in node['partitions'] if it['partition'] == self.p)
-        return state | {'acts': len(self.logged('audit', 'allowed')), 'elections': len(self.logged(tidelog.ELECTED))}
+        # The command `acl list` above is audited too.
+        acts = [line for line in self.logged('audit', 'allowed') if 'list rights and quotas' not in line]
+        return state | {'acts': len(acts), 'elections': len(self.logged(tidelog.ELECTED))}
 
     @contextlib.asynccontextmanager
     async def unchanged(self):
