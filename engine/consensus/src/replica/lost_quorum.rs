@@ -11,7 +11,7 @@
 //!
 //! If a *committed* entry is corrupt on every replica before any of them knew its effect, the chosen replica keeps its
 //! whole log instead, and skips the entry: it assumes that the entry changed no fencing token, cursor or setting. This is
-//! not possible if the entry changed the members, or if a state machine has yet to apply it.
+//! not possible if the entry changed the members, or if the partition has a state machine.
 //!
 //! A replica takes part in a recovery only after it has had no leader for a long time. This prevents accidents. The operator must still
 //! stop the lost nodes.
@@ -40,7 +40,7 @@ use crate::membership::{Member, Reconfiguration};
 use crate::message::{FreeMessage, Message};
 use core::time::Duration;
 use std::sync::Arc;
-use tidelog_types::limits::LEARNERS_MAX;
+use tidelog_types::limits::{CURSORS_MAX, LEARNERS_MAX};
 use tidelog_types::{Clock, Control, CursorName, Generation, Index, NodeId, Position, is_before_recovery};
 
 /// The number of generations that a recovery skips, so that the lost replicas cannot catch up by their own elections.
@@ -50,8 +50,10 @@ pub const GENERATIONS_LEFT_OUT: u64 = Generation::ERA;
 /// before it campaigns again.
 const PREPARED_TIMEOUTS: u32 = 10;
 
-/// The name of the cursor that a recovery sets when it skips entries.
-const RECOVERY_CURSOR: &str = "tidelog-recovery";
+/// Returns the name of the cursor that a recovery sets when it skips entries.
+fn recovery_cursor() -> CursorName {
+    "tidelog-recovery".parse().expect("the name is valid")
+}
 
 /// The reason why a replica refuses a recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -67,9 +69,14 @@ pub enum NoRecovery {
     Moved(Position),
     /// Committed entries are damaged, or unknown.
     #[error(
-        "a corrupt entry of its log cannot be skipped, because it changes the members or the state machine needs it"
+        "a corrupt entry cannot be skipped, because it changes the members, the partition has a state machine, or the log is incomplete"
     )]
     Damaged,
+    /// Skipping an entry needs a new cursor, which protects the records from retention.
+    #[error(
+        "a corrupt entry cannot be skipped safely, because the partition has {CURSORS_MAX} cursors and the recovery needs one more"
+    )]
+    CursorsFull,
     /// More members are to be kept than a configuration has learners.
     #[error("a partition has at most {LEARNERS_MAX} learners: keep fewer replicas")]
     TooMany,
@@ -161,6 +168,11 @@ impl Replica {
         if skips_entries && !self.can_skip_corrupt_entries() {
             return Err(NoRecovery::Damaged);
         }
+        if skips_entries
+            && !self.log.newest_state().has_room_for(recovery_cursor(), self.log.newest_timestamp())
+        {
+            return Err(NoRecovery::CursorsFull);
+        }
         let kept_to = self.recoverable_end().unwrap_or(self.log.last());
         if kept_to != end || self.pending.has_base() {
             return Err(NoRecovery::Moved(kept_to));
@@ -223,9 +235,8 @@ impl Replica {
     /// Sets a cursor at the start of the log, which the operator deletes. A skipped entry may have set a cursor, and
     /// retention would otherwise remove the records that it protected at once.
     fn protect_records(&mut self, clock: Clock, effects: &mut Effects) {
-        let name: CursorName = RECOVERY_CURSOR.parse().expect("the name is valid");
         let offset = Some(self.log.newest_state().start());
-        let cursor = Control::Cursor { name: name.pack(), offset, expiry_ms: 0, token: 0 };
+        let cursor = Control::Cursor { name: recovery_cursor().pack(), offset, expiry_ms: 0, token: 0 };
         let entry = self.extend(clock, NewEntry::of(cursor));
         self.order(LogOpKind::Make(Box::new(entry)), effects);
     }

@@ -273,6 +273,25 @@ fn records_survive_the_loss_of_the_cursor_that_protected_them() {
     );
 }
 
+/// Without its cursor, the recovery would expose the records to retention.
+#[test]
+fn skip_is_rejected_if_no_further_cursor_fits() {
+    let shape = |profile: &mut Profile| (profile.nodes, profile.replication) = (vec![1], 1);
+    scenario_with(shape, |s| {
+        let log = s.wait(s.client().handle.cluster().create_log("wal", LogOptions::until_trimmed()));
+        let (id, client) = (log.unwrap().partition(0).id(), s.client());
+        append(s, id, 1);
+        for reader in 0..tidelog_types::limits::CURSORS_MAX {
+            s.wait(client.partition(id).set_cursor(&format!("reader-{reader}"), Offset(1))).unwrap();
+        }
+        corrupt(s, id, append(s, id, 5).position.index, RecordPart::Header);
+        cut_power(s);
+        s.pass(secs(10));
+        recovery::apply_until_blocked(s, "the recovery needs one more");
+        assert!(s.replica(1, id).is_none_or(|it| !it.is_leader()));
+    });
+}
+
 #[test]
 fn state_machine_outlives_a_corrupt_record_that_it_has_applied() {
     for on_disk in [0, 4] {

@@ -67,6 +67,21 @@ pub(super) fn apply(s: &Scenario, lost: impl Into<Nodes>) -> Result<(), Recovery
     Ok(())
 }
 
+/// Applies the current plan until the reason for which it waits contains `reason`.
+pub(super) fn apply_until_blocked(s: &Scenario, reason: &str) {
+    let mut recovery = accept(s, []).unwrap();
+    let (admin, deadline) = (Admin::new(s.client().handle), s.now() + PATIENCE);
+    loop {
+        let step = recovery.next(&s.wait(admin.statuses(recovery.nodes())).unwrap()).unwrap();
+        let waits_for = s.wait(admin.perform(step.expect("the recovery does not finish"))).unwrap();
+        if waits_for.contains(reason) {
+            return;
+        }
+        assert!(s.now() < deadline, "{waits_for}");
+        s.pass(ms(100));
+    }
+}
+
 /// Acknowledged records are about to be lost on purpose. The checkers judge each node by itself from now on.
 pub(super) fn give_up_records(s: &Scenario) {
     s.run.borrow_mut().checkers.alone(0);
