@@ -114,8 +114,8 @@ fn an_outdated_catalog_never_reports_a_live_log_as_deleted_or_missing() {
         let new = create(s, &client, LogOptions::until_trimmed());
         s.wait(client.handle.cluster().create_log("later", LogOptions::until_trimmed())).unwrap();
         s.others(stale).into_iter().for_each(|node| s.crash(node));
-        s.heal();
 
+        // The node stays isolated, because packets that are still in flight could update its catalog.
         let late = s.client();
         let cluster = late.handle.cluster();
         let cached = s.wait(cluster.open_log_known("wal")).unwrap();
@@ -123,6 +123,7 @@ fn an_outdated_catalog_never_reports_a_live_log_as_deleted_or_missing() {
         let missing = s.wait(cluster.clone().within(secs(3)).open_log_known("later")).unwrap_err();
         assert!(missing.is_transient(), "{missing}");
 
+        s.heal();
         s.start_all();
         s.converge();
         until_nothing_is_left(s);
